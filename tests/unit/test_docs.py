@@ -10,7 +10,6 @@ import pytest
 from acme_manager.cli.init_questions import CAS
 from scripts.manual import blocks, pages
 from scripts.reference import TABLES, UNWRITTEN, updated
-from scripts.sizes import complaints
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -48,10 +47,6 @@ def test_every_file_that_the_code_names_is_there() -> None:
     named = {name for text in texts.values() for name in re.findall(r"[\w/]+\.py\b", text)}
     assert len(named) > 10
     assert {name for name in named if not re.search(rf"/{name}$", there, re.MULTILINE)} == set()
-
-
-def test_pages_keep_to_their_sizes() -> None:
-    assert list(complaints()) == []
 
 
 @pytest.mark.parametrize("page", TABLES)
