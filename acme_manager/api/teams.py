@@ -101,7 +101,7 @@ async def list_questions() -> Response:
     caller = require_caller()
     found = [
         filled(QuestionAnswer, one, asked_by=one.asked.by, asked_at=from_milliseconds(one.asked.at))
-        for one in services().teams.questions()
+        for one in services().teams.approvals.questions()
         if caller is None or caller.username in one.of
     ]
     return answer(found)
@@ -139,7 +139,9 @@ async def say(owner: str, name: str, *, agree: bool, team: str) -> None:
     request = current_request()
     request.audited = f"{owner}/{name}"
     request.note_change("yes" if agree else "no")
-    await services().teams.answer(owner, name, agree=agree, by=request.actor if team else request.who, team=team)
+    await services().teams.approvals.answer(
+        owner, name, agree=agree, by=request.actor if team else request.who, team=team
+    )
 
 
 def shown(owner: str, team: Team) -> dict[str, Any]:

@@ -66,8 +66,8 @@ async def home() -> Response:
     around += known.shared_names.troubles(lambda key: known.certificates.sees(viewer.read_access, key))
     mine = None if viewer.sees_all else viewer.owner.__eq__
     around += [replace(one, until=None) for one in strangers(known.sightings.news(mine), overview.at)]
-    around += known.teams.troubles(mine) if viewer.oversees or viewer.leads else ()
-    around += known.teams.answers(mine) if mine else ()
+    around += known.teams.approvals.troubles(mine) if viewer.oversees or viewer.leads else ()
+    around += known.teams.approvals.answers(mine) if mine else ()
     with suppress(NotFound):  # there is no ACME server
         if viewer.oversees and (waiting := len(pending_accounts())):
             title = count(waiting, "ACME client waits for approval", "ACME clients wait for approval")

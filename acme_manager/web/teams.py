@@ -25,7 +25,7 @@ async def teams() -> Response:
     if not viewer.oversees:
         viewer.require_manager(viewer.owner)
     found = [shown(owner, team) for owner, team in services().teams.all().items() if viewer.sees(owner)]
-    known = services().teams.questions(refused=True)
+    known = services().teams.approvals.questions(refused=True)
     open_to = [one for one in known if viewer.oversees or viewer.owner in one.of]
     purpose_of = services().tokens.purpose_of
     questions = [(one, purpose_of(one.asked.by) or one.asked.by, from_milliseconds(one.asked.at)) for one in open_to]

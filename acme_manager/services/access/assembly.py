@@ -10,10 +10,11 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.session import short_hash
 from acme_manager.domain.throttle import Throttle
 from acme_manager.oidc.providers import OpenIdProviders
+from acme_manager.services.access.approvals import ASKED, Approvals
 from acme_manager.services.access.host_codes import HostCodes, HostTokens
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.access.sessions import Sessions
-from acme_manager.services.access.teams import ASKED, Teams
+from acme_manager.services.access.teams import Teams
 from acme_manager.services.access.tokens import TokenExpiry, Tokens
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.base import Base
@@ -30,6 +31,7 @@ class AccessServices:
     """Who may do what."""
 
     owners: Owners
+    approvals: Approvals
     teams: Teams
     tokens: Tokens
     wrong_api_keys: Throttle
@@ -83,11 +85,12 @@ def make_access(base: Base, audit: Audit) -> AccessServices:
     duties.always.every(context.flags.check_token_interval, "token expiry", expiry.look)
     duties.leading.every(_KEYS_INTERVAL, "API keys", api_keys.run_once)
     duties.leading.every(_HOSTS_INTERVAL, "tokens of hosts", host_tokens.run_once)
-    duties.upkeep += (sessions.ended.forget, teams.tidy)
+    duties.upkeep += (sessions.ended.forget, teams.approvals.tidy)
     duties.kept.append(ASKED)
     invitations = Invitations(storage=storage, clock=clock, prefix=base.prefix)
     return AccessServices(
         owners=owners,
+        approvals=teams.approvals,
         teams=teams,
         tokens=tokens,
         wrong_api_keys=Throttle(),

@@ -1,48 +1,28 @@
-"""The records of teams (domain/team.py), what they keep their owners from, and names that wait for somebody's word."""
+"""Stores teams (domain/team.py) and checks their limits."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import attrs
-import msgspec
 import trio
 
 from acme_manager.config.ui import OidcConfig, rights_of
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import OWNER, RESERVED, Certificate
-from acme_manager.domain.condition import Tone
 from acme_manager.domain.names import names_at_once
-from acme_manager.domain.notices import Trouble
 from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern, outside
 from acme_manager.domain.request import listed
 from acme_manager.domain.session import Identity, LoginRights
 from acme_manager.domain.sizes import check_sizes
-from acme_manager.domain.team import Asked, Team
-from acme_manager.domain.times import from_milliseconds, milliseconds
-from acme_manager.domain.token import maker_of
+from acme_manager.domain.team import Team
 from acme_manager.errors import Conflict, LoginDenied, NameNotAllowed, NotFound
+from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.base import Base
 from acme_manager.services.certificates.checks import Complaints
-from acme_manager.services.shared import Entries
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
-
-ASKED = "asked/"
-_KEPT = 30  # days that an answer is remembered, and a question waits
-_TOLD = timedelta(days=7)  # for which whoever has asked is told the answer
-
-
-@attrs.frozen(kw_only=True)
-class Question:
-    """A name that waits for the word of one of the teams `of`."""
-
-    owner: str
-    name: str
-    asked: Asked
-    of: Sequence[str]
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -51,8 +31,8 @@ class Teams:
 
     base: Base
     owners: Owners
-    _asked: Entries[Asked] = attrs.field(
-        default=attrs.Factory(lambda self: Entries(self.base.ring, ASKED, Asked), takes_self=True), init=False
+    approvals: Approvals = attrs.field(
+        default=attrs.Factory(lambda self: Approvals(self.base, self.change), takes_self=True), init=False
     )
     _turn: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
@@ -99,41 +79,13 @@ class Teams:
         if present is None and full and not again:
             told = f"'{owner}' has {team.most_certificates} certificates, and may not have more: {ask}"
             raise NameNotAllowed(told, names[0] if names else "")
-        self._check_agreed(owner, names, asked_by)
-
-    def _check_agreed(self, owner: str, names: Sequence[str], asked_by: str) -> None:
-        at = milliseconds(self.base.clock.now())
-        lacking = {name: teams for name in names if (teams := self.with_a_say(owner, name))}
-        lacking = {name: lacking[name] for name in self._new(owner, lacking)}
-        for name in lacking:
-            known = self._asked.get(f"{owner}/{name}")
-            if known is not None and known.refused_by:
-                raise NameNotAllowed(f"{known.refused_by} has refused '{name}' to '{owner}'", name)
-            if known is None and asked_by:
-                self._asked.put(f"{owner}/{name}", Asked(by=asked_by, at=at, person=self._person(asked_by)))
-        if lacking:
-            name, teams = next(iter(lacking.items()))
-            reached = listed(
-                f"'{one}' ({contact})" if (contact := self.base.state.team(one).contact) else f"'{one}'"
-                for one in teams
-            )
-            since = "" if asked_by or self._asked.get(f"{owner}/{name}") else " once it is requested"
-            told = f"{listed(lacking)} needs the word of {reached}, who see that on the page Teams{since}"
-            raise NameNotAllowed(f"{told}. Once they agree, send the request again", name)
-        for key in (f"{owner}/{name}" for name in names if asked_by):
-            if self._asked.get(key):  # whoever has asked knows the answer
-                self._asked.remove(key)
+        self.approvals.require(wanted, requested_by=asked_by)
 
     def _new(self, owner: str, names: Collection[str]) -> Sequence[str]:
         """Return those of some names that an owner has in no certificate: a client can begin anew with its own."""
         known = self.base.state.certificates.of(owner) if names else ()
         there = {name for one in known for name in names_at_once(one.domain, one.san)}
         return [name for name in names if name not in there]
-
-    def with_a_say(self, owner: str, name: str) -> Sequence[str]:
-        """Return the teams whose word an owner still needs for a name: none if it guards that, or is this server."""
-        found = [other for other, team in self.base.state.teams.items() if team.guards and team.has_a_say(name)]
-        return () if owner in {*found, OWNER} or name in self.base.state.team(owner).agreed else sorted(found)
 
     def all(self) -> Mapping[str, Team]:
         """Return all teams, by owner. Raises StillStarting."""
@@ -147,57 +99,6 @@ class Teams:
         except LoginDenied:
             self.base.state.require_loaded()
             raise
-
-    def questions(self, *, refused: bool = False) -> Iterator[Question]:
-        """Yield the names that wait for an answer, the oldest first; maybe also what was refused, which can change."""
-        found = [(key, one) for key, one in self._asked.items() if refused or not one.refused_by]
-        for key, one in sorted(found, key=lambda it: it[1].at):
-            owner, _, name = key.partition("/")
-            if of := self.with_a_say(owner, name):
-                yield Question(owner=owner, name=name, asked=one, of=of)
-
-    def troubles(self, mine: Callable[[str], bool] | None) -> Iterator[Trouble]:
-        """Yield what waits for the word of teams that are `mine`, or of an administrator."""
-        for one in self.questions():
-            if mine is None or any(map(mine, one.of)):
-                yield Trouble(
-                    key=f"question {one.owner}/{one.name}",
-                    tone=Tone.WARN,
-                    title=f"{one.owner} waits for your word on {one.name}",
-                    detail=f"It gets no certificate for that until {listed(one.of)} or an administrator agrees.",
-                    since=from_milliseconds(one.asked.at),
-                    page="teams",
-                )
-
-    def answers(self, mine: Callable[[str], bool]) -> Iterator[Trouble]:
-        """Yield for a week what owners that are `mine` were answered, unless they know that already."""
-        for key, one in self._asked.items():
-            owner, _, name = key.partition("/")
-            # It may also be free by now, as nobody guards it any more.
-            until, agreed = from_milliseconds(one.at) + _TOLD, not self.with_a_say(owner, name)
-            if mine(owner) and (agreed or one.refused_by) and self.base.clock.now() < until:
-                told = f"may have {name}: request it again" if agreed else f"may not have {name}, says {one.refused_by}"
-                yield Trouble(key=f"answer {key}", tone=Tone.WARN, title=f"{owner} {told}", until=until)
-
-    def _person(self, actor: str) -> str:
-        """Return who acts, as the audit log has people: whoever has made a token acts with it."""
-        token = self.base.state.tokens.get(actor.removeprefix("token "))
-        return f"oidc {maker}" if token and (maker := maker_of(token)) else actor.removeprefix("token ")
-
-    async def answer(self, owner: str, name: str, *, agree: bool, by: str, team: str = "") -> None:
-        """Give a team's word for a name, or an administrator's, or refuse it.
-
-        Raises NotFound, Conflict for those who have asked themselves, with whatever token, and what `put` does.
-        """
-        asked = self._asked.get(f"{owner}/{name}")
-        if asked is None or not (of := self.with_a_say(owner, name)) or team not in {"", *of}:
-            raise NotFound(f"'{owner}' has not asked for '{name}'")
-        if self._person(by) in {asked.by, asked.person}:
-            raise Conflict("somebody else has to answer: you have asked for it yourself")
-        if agree:
-            await self.change(owner, lambda it: attrs.evolve(it, agreed=tuple(dict.fromkeys((*it.agreed, name)))))
-        at, refused_by = milliseconds(self.base.clock.now()), "" if agree else by.removeprefix("oidc ")
-        self._asked.put(f"{owner}/{name}", msgspec.structs.replace(asked, at=at, refused_by=refused_by))
 
     async def put(self, owner: str, team: Team) -> None:
         """Set what an owner may have. Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied."""
@@ -222,11 +123,6 @@ class Teams:
         async with self._turn:
             await self._records.forget(owner)
             self.base.state.teams.withdraw(owner)
-
-    async def tidy(self) -> None:
-        """As the leader, forget what was asked long ago."""
-        now = self.base.clock.passed()
-        await self._asked.tidy(lambda _, one: (now - from_milliseconds(one.at)).days >= _KEPT)
 
 
 def _check(owner: str, team: Team) -> None:

@@ -105,8 +105,8 @@ class Alerts:
         wrong = [one for one in seen.overview.wrong if mine is None or mine(one.certificate.owner)]
         found = [*_hosts(seen.hosts, mine, seen.forecast), *self._tokens(seen, mine)]
         found += self.shared_names.troubles(lambda key: mine is None or mine(key.partition("/")[0]))
-        found += [*strangers(self.sightings.news(mine), seen.overview.at), *self.teams.troubles(mine)]
-        found += self.teams.answers(mine) if mine else ()
+        found += [*strangers(self.sightings.news(mine), seen.overview.at), *self.teams.approvals.troubles(mine)]
+        found += self.teams.approvals.answers(mine) if mine else ()
         if mine is None:
             around = troubles(self.around, report(self.budgets), all=True, admin=True)
             elsewhere = _PASSING | {PLAIN} | {one.key for one in own_troubles(self.around)}

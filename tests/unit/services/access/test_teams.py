@@ -130,29 +130,29 @@ async def test_a_name_waits_for_the_word_of_its_team_and_then_never_again() -> N
             with pytest.raises(NameNotAllowed, match=r"needs the word of 'security' \(sec@example\)"):
                 await world.certificates.request(ALICE, wish(domain=name, dns_challenge="dns"))
         await world.certificates.request(attrs.evolve(ALICE, username="security"), wish(domain="b.pay.example"))
-        assert {(one.owner, one.name, one.asked.by) for one in teams.questions()} == {
+        assert {(one.owner, one.name, one.asked.by) for one in teams.approvals.questions()} == {
             ("alice", name, "t-alice") for name in ("a.pay.example", "*.pay.example", "*.example")
         }
         with pytest.raises(Conflict, match="somebody else has to answer"):
-            await teams.answer("alice", "a.pay.example", agree=True, by="t-alice")
+            await teams.approvals.answer("alice", "a.pay.example", agree=True, by="t-alice")
         with pytest.raises(NotFound):
-            await teams.answer("alice", "a.pay.example", agree=True, by="eve", team="bob")
-        await teams.answer("alice", "a.pay.example", agree=True, by="sam", team="security")
+            await teams.approvals.answer("alice", "a.pay.example", agree=True, by="eve", team="bob")
+        await teams.approvals.answer("alice", "a.pay.example", agree=True, by="sam", team="security")
         with pytest.raises(NotFound):  # from a page that still shows the question
-            await teams.answer("alice", "a.pay.example", agree=False, by="an administrator")
-        await teams.answer("alice", "*.example", agree=False, by="oidc sam", team="security")
+            await teams.approvals.answer("alice", "a.pay.example", agree=False, by="an administrator")
+        await teams.approvals.answer("alice", "*.example", agree=False, by="oidc sam", team="security")
         refused = "alice may not have *.example, says sam"
-        assert {one.title for one in teams.answers("alice".__eq__)} == {
+        assert {one.title for one in teams.approvals.answers("alice".__eq__)} == {
             "alice may have a.pay.example: request it again",
             refused,
         }
-        assert [*teams.answers("security".__eq__)] == []
+        assert [*teams.approvals.answers("security".__eq__)] == []
         await world.certificates.request(ALICE, wish(domain="a.pay.example"))
-        assert [one.title for one in teams.answers("alice".__eq__)] == [refused]
+        assert [one.title for one in teams.approvals.answers("alice".__eq__)] == [refused]
         with pytest.raises(NameNotAllowed, match=r"sam has refused '\*\.example' to 'alice'"):
             await world.certificates.request(ALICE, wish(domain="*.example", dns_challenge="dns"))
         await teams.put("security", Team(contact="sec@example"))  # which guards nothing any more
-        assert {one.title for one in teams.answers("alice".__eq__)} == {
+        assert {one.title for one in teams.approvals.answers("alice".__eq__)} == {
             f"alice may have {name}: request it again" for name in ("*.example", "*.pay.example")
         }
         await teams.put("alice", Team())  # whoever changes the team anew takes the word away, but nothing that exists
@@ -167,7 +167,7 @@ async def test_answers_that_come_at_once_all_count() -> None:
             with pytest.raises(NameNotAllowed):
                 await world.certificates.request(ALICE, wish(domain=name))
         for name in names:
-            nursery.start_soon(partial(teams.answer, "alice", name, agree=True, by="sam", team="security"))
+            nursery.start_soon(partial(teams.approvals.answer, "alice", name, agree=True, by="sam", team="security"))
         nursery.start_soon(partial(teams.change, "alice", lambda it: attrs.evolve(it, contact="alice@example")))
         await trio.testing.wait_all_tasks_blocked()
         assert (sorted(teams.all()["alice"].agreed), teams.all()["alice"].contact) == (names, "alice@example")
