@@ -7,40 +7,31 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
 from secrets import token_hex
-from typing import Any, Protocol
 
 import attrs
 import structlog
-import trio
-from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 from typing_extensions import override
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.house_ca import is_root, signs_lists
+from acme_manager.domain.house_ca import is_root
 from acme_manager.domain.keys import asks_for_client_auth, read_csr
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import DirectoryUnavailable, IssuanceFailed, StorageUnavailable
 from acme_manager.issuance.documents import mismatch
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.paced import PacedIssuer
+from acme_manager.issuance.pki_engine import Engine, format_serial
+from acme_manager.issuance.pki_revocation import PkiRevoker
+from acme_manager.issuance.pki_trust import TrustBundle
 from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo, Trust
 
 _log = structlog.get_logger(__name__)
-_REMEMBERED = 60.0  # seconds: anybody may ask whom to trust
 _CA_ENDS = re.compile(r"beyond the expiration of the CA certificate at ([\dT:-]+Z)")
-
-
-class Engine(Protocol):
-    """The engine: see storage/pki.py."""
-
-    async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
-        """Return the data of an answer. Raises StorageUnavailable, and IssuanceFailed with the reason of a refusal."""
 
 
 class PkiIssuer(PacedIssuer):
@@ -56,8 +47,10 @@ class PkiIssuer(PacedIssuer):
     ) -> None:
         """`revoked_elsewhere` returns the list (PEM) of a root whose key the engine does not have."""
         super().__init__(config, metrics)
-        self._engine, self._clock, self._revoked_elsewhere = engine, clock, revoked_elsewhere
-        self._trust, self._trust_until = Trust(roots="", revoked=""), -math.inf
+        self._engine = engine
+        self._clock = clock
+        self._bundle = TrustBundle(engine, clock, revoked_elsewhere)
+        self._revoker = PkiRevoker(engine, clock, self._bundle)
 
     @override
     async def place(self, request: OrderRequest, until: float) -> CaOrder:
@@ -101,7 +94,8 @@ class PkiIssuer(PacedIssuer):
 
     @override
     async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
-        return IssuedChain(order.certificate, f"{self.config.ca_dir_url}/{serial_of(self._leaf(order.certificate))}")
+        serial = format_serial(self._leaf(order.certificate).serial_number)
+        return IssuedChain(order.certificate, f"{self.config.ca_dir_url}/{serial}")
 
     @override
     async def give_up(self, challenges: Sequence[Challenge]) -> None:
@@ -126,16 +120,7 @@ class PkiIssuer(PacedIssuer):
     async def revoke(
         self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
     ) -> bool:
-        leaf = self._leaf(certificate)
-        ended = leaf.not_valid_after_utc <= self._clock.passed()
-        with suppress(IssuanceFailed):  # a role with `no_store` keeps none, yet the engine revokes what it is shown
-            if ended or (await self._engine.ask("GET", f"cert/{serial_of(leaf)}")).get("revocation_time"):
-                return False
-        await self._engine.ask("POST", "revoke", {"certificate": certificate})
-        with suppress(IssuanceFailed):  # without that right, the engine publishes it when it likes
-            await self._engine.ask("GET", "crl/rotate")
-        self._trust_until = -math.inf
-        return True
+        return await self._revoker.revoke(self._leaf(certificate))
 
     @override
     async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
@@ -147,32 +132,4 @@ class PkiIssuer(PacedIssuer):
 
     @override
     async def trust(self) -> Trust:
-        if trio.current_time() > self._trust_until:
-            found, revoked = dict[str, None](), [await self._revoked_elsewhere()]
-            for one, known in (await self._engine.ask("LIST", "issuers"))["key_info"].items():
-                facts = await self._engine.ask("GET", f"issuer/{one}/json")
-                found |= dict.fromkeys(map(str.strip, (facts["certificate"], *facts["ca_chain"])))
-                if known.get("key_id") and signs_lists(x509.load_pem_x509_certificate(facts["certificate"].encode())):
-                    revoked.append(await self._revoked_by(one))
-            roots = [one for one in found if is_root(one)]
-            self._trust = Trust(roots="\n".join([*roots, ""]), revoked="\n".join([*filter(None, revoked), ""]))
-            self._trust_until = trio.current_time() + _REMEMBERED
-        return self._trust
-
-    async def _revoked_by(self, issuer: str) -> str:
-        """Return a list that lasts: by default, engines let it end, and then servers refuse all clients."""
-        path = f"issuer/{issuer}/crl"
-        if found := (await self._engine.ask("GET", path))["crl"].strip():
-            one = x509.load_pem_x509_crl(found.encode())
-            end = one.next_update_utc
-            if end and 3 * (end - self._clock.now()) < end - one.last_update_utc:
-                with suppress(IssuanceFailed):  # as in `revoke`
-                    await self._engine.ask("GET", "crl/rotate")
-                    found = (await self._engine.ask("GET", path))["crl"].strip()
-        return str(found)
-
-
-def serial_of(leaf: x509.Certificate) -> str:
-    """Return the serial number as Vault writes it."""
-    number = leaf.serial_number
-    return number.to_bytes((number.bit_length() + 7) // 8).hex(":")
+        return await self._bundle.get()

@@ -19,7 +19,7 @@ from acme_manager.config.model import VAULT_PKI
 from acme_manager.domain.house_ca import REVOKED, authorities, signing, with_request, with_signed, with_successor
 from acme_manager.domain.token import ends_soon
 from acme_manager.errors import IssuanceFailed
-from acme_manager.issuance.vault_pki import serial_of
+from acme_manager.issuance.pki_engine import format_serial
 from acme_manager.ports import Storage
 from acme_manager.services.base import Base
 from acme_manager.services.duties import Figures
@@ -102,7 +102,7 @@ class HouseCa:
                 await self._base.storage.purge(path)
                 continue
             with suppress(IssuanceFailed):  # it is not there
-                known.update(await engine.ask("GET", f"cert/{serial_of(leaf)}"))
+                known.update(await engine.ask("GET", f"cert/{format_serial(leaf.serial_number)}"))
             if not known.get("revocation_time"):
                 with suppress(IssuanceFailed):  # what has signed it is gone
                     await engine.ask("POST", "revoke", {"certificate": one})
