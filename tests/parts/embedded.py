@@ -168,8 +168,12 @@ async def open_embedded_cluster(
     count: int = 3,
     network: Network | None = None,
     issuers: Mapping[str, Mapping[str, Any]] | None = None,
+    **node_options: Any,
 ) -> AsyncIterator[Embedded]:
-    """Make nodes that are not started yet, on a network's hosts if there is one, and end them with their storage."""
+    """Make nodes that are not started yet, on a network's hosts if there is one, and end them with their storage.
+
+    `node_options` are those of `new_node`.
+    """
     for name, secret in _KEPT.items():
         (folder / name).write_bytes(secret)
     places = network.hosts if network else [Place(f"n{number}", f"127.0.0.{number}") for number in range(1, count + 1)]
@@ -181,7 +185,13 @@ async def open_embedded_cluster(
             with place.here():
                 flags = ring_flags(place, ring, [one for one in places if one is not place])
                 node = new_node(
-                    folder, issuers=issuers or _ISSUERS, storage=storage, port=api, name=place.name, flags=flags
+                    folder,
+                    issuers=issuers or _ISSUERS,
+                    storage=storage,
+                    port=api,
+                    name=place.name,
+                    flags=flags,
+                    **node_options,
                 )
             cluster.nodes.append(node)
         yield cluster
