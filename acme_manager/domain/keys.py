@@ -31,6 +31,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from acme_manager.domain.encoded import b64
 from acme_manager.domain.names import SPIFFE, Identifier, IdentifierType, as_stored, parse_identifier
 from acme_manager.domain.noted import SKEW
+from acme_manager.domain.sizes import shortened
 from acme_manager.errors import InvalidRequest
 
 E = TypeVar("E", bound=x509.ExtensionType)
@@ -49,11 +50,24 @@ SIGNS_CERTIFICATES = x509.KeyUsage(
     decipher_only=False,
 )
 """What the key of a CA is for."""
+UNREADABLE_X509 = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+"""The errors that the cryptography library raises for a malformed CSR or certificate."""
 _RSA_MINIMUM = 2048
 _CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 _SMALL = 4096  # characters of a CSR, of which many can be remembered
 _BACKDATED = timedelta(days=3)  # by which CAs let certificates begin earlier, at most
 _LONGEST_COMMON_NAME = 64  # RFC 5280, appendix A.1: ub-common-name
+_EXTENSION_REQUESTS = (  # the attributes of a CSR that list extensions: of PKCS #9, and of Microsoft
+    x509.ObjectIdentifier("1.2.840.113549.1.9.14"),
+    x509.ObjectIdentifier("1.3.6.1.4.1.311.2.1.14"),
+)
+_SAN_OID_DER = bytes.fromhex("0603551d11")  # subjectAltName
 _HEADER = rb"0(?:[\0-\x7f]|\x81.|\x82..|\x83...)"  # of a sequence in DER
 _VERSION = re.compile(rb"\A(%b%b\x02\x01)(.)" % (_HEADER, _HEADER), re.DOTALL)  # of a CSR
 _FIRST_BLOCK = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?", re.DOTALL)
@@ -209,10 +223,8 @@ def _parse_csr(text: str) -> Csr:
         der = _der_of(pem)
         request = read_csr(der)
         key, signed = request.public_key(), request.is_signature_valid or has_wrong_version(der)
-        with warnings.catch_warnings(action="ignore"):  # of an empty common name
-            subject = request.subject
-        common_name, written = _names_in(subject, alternative_names(request))
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.UnsupportedGeneralNameType) as error:
+        common_name, written = _names_in(request)
+    except UNREADABLE_X509 as error:
         no_pem = "PEM decode did not yield a valid block. Is the certificate in the right format?"
         why = re.sub("^Unable to load PEM.*", no_pem, re.sub("^error parsing.*", "it is damaged or cut", str(error)))
         raise InvalidRequest(f"invalid 'csr' parameter: {why}", "csr") from error
@@ -259,6 +271,7 @@ def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
             f"CSR Common Name should match 'domain' parameter. Domain '{domain}' - Common Name '{csr.common_name}'",
             "csr",
         )
+    check_no_hidden_names(csr.der, identifiers)
     if set(csr.names) != set(identifiers):
         theirs = [one for one in csr.names if one != domain]
         raise InvalidRequest(
@@ -267,6 +280,47 @@ def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
     if csr.not_ascii:
         told = f"it has to have '{csr.not_ascii}' as '{parse_identifier(csr.not_ascii)}', or CAs refuse it"
         raise InvalidRequest(f"invalid 'csr' parameter: {told}", "csr")
+
+
+def check_no_hidden_names(csr: bytes, identifiers: Sequence[Identifier]) -> None:
+    """Raise InvalidRequest if a CA could read a name from a CSR (DER) that is not one of `identifiers`.
+
+    `parse_csr` reads the first common name and the first list of extensions. The PKI engine of Vault and OpenBao signs
+    the last common name, and the names of all lists. `parse_csr` must accept such CSRs, because stored records have
+    them, so this check runs when a request arrives and again before each order.
+    """
+    request = read_csr(csr)
+    requested = {identifier.value for identifier in identifiers}
+    for name in common_names(request):
+        if as_stored(name) not in requested:
+            raise InvalidRequest(
+                f"invalid 'csr' parameter: its subject has the common name {shortened(name, _LONGEST_COMMON_NAME)!r}, "
+                "which is not a requested name. Create a CSR with a single common name",
+                "csr",
+            )
+    if _has_second_list_of_names(request):
+        raise InvalidRequest(
+            "invalid 'csr' parameter: it has several extension requests with different alternative names. "
+            "Create a CSR with a single extension request",
+            "csr",
+        )
+
+
+def common_names(of: x509.CertificateSigningRequest | x509.Certificate) -> Sequence[str]:
+    """Return all common names in the subject of a CSR or certificate, except blank ones. Raises ValueError."""
+    with warnings.catch_warnings(action="ignore"):  # about empty or overlong common names
+        attributes = of.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return [str(attribute.value) for attribute in attributes if attribute.value.strip()]
+
+
+def _has_second_list_of_names(request: x509.CertificateSigningRequest) -> bool:
+    """Return whether an extension request other than the first has alternative names, and differs from the first."""
+    try:
+        lists = [attribute.value for attribute in request.attributes if attribute.oid in _EXTENSION_REQUESTS]
+    except ValueError:  # an attribute with several values, as Windows writes some: fall back to the raw bytes
+        visible = 1 if alternative_names(request) else 0
+        return request.tbs_certrequest_bytes.count(_SAN_OID_DER) > visible
+    return any(_SAN_OID_DER in extensions and extensions != lists[0] for extensions in lists[1:])
 
 
 def _listed(names: Iterable[Identifier]) -> str:
@@ -291,12 +345,11 @@ def alternative_names(of: x509.CertificateSigningRequest | x509.Certificate) -> 
         raise ValueError("it has a domain that is not in ASCII; it should be in the form 'xn--…'") from error
 
 
-def _names_in(subject: x509.Name, alternatives: Sequence[x509.GeneralName]) -> tuple[str, dict[Identifier, str]]:
-    """Return the common name, and how each name is written: as an alternative name, if it is one."""
-    called = (str(part.value) for part in subject.get_attributes_for_oid(NameOID.COMMON_NAME))
-    common = next(filter(str.strip, called), "")  # some clients send an empty one instead of none
+def _names_in(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identifier, str]]:
+    """Return the first common name, and how each name is written: as an alternative name, if it is one."""
+    common = next(iter(common_names(request)), "")  # some clients send an empty one instead of none
     texts = [common] if common else []
-    for name in alternatives:
+    for name in alternative_names(request):
         if not _is_certified(name):
             raise ValueError(f"it contains a name that is neither a domain nor an IP address: {name.value}")
         texts.append(str(name.value))

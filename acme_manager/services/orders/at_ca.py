@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import StoredCertificate
+from acme_manager.domain.keys import check_no_hidden_names
 from acme_manager.domain.order import AnswerChallenges, CaOrder, Finalize, WaitUntil, next_step
 from acme_manager.errors import (
     ChallengeFailed,
@@ -174,7 +175,7 @@ class Order:
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class OrderAtCa:
-    """Takes the steps of ports.Issuer. Raises what they raise, and ChallengeFailed."""
+    """Takes the steps of ports.Issuer. Raises their errors, ChallengeFailed, and InvalidRequest for an unsafe CSR."""
 
     issuer: Issuer
     solver: Solver
@@ -185,6 +186,8 @@ class OrderAtCa:
         order, issuer = self.order, self.issuer
         with issuer.counted():
             try:
+                # Renewals and resumed orders use a stored CSR, which an earlier release may have accepted unchecked.
+                check_no_hidden_names(order.request.csr, order.request.identifiers)
                 found = await issuer.find(left.url, order.request, order.until) if left.url else None
                 try:
                     return await self._see_through(found or await issuer.place(order.request, order.until), left.traces)

@@ -1,0 +1,110 @@
+"""A CSR can't add a name to the authorized request."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from acme_manager.domain.causes import REFUSED_KEY, classify
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.errors import InvalidRequest, IssuerUnavailable
+from tests.fakes.storage import MemoryStorage
+from tests.fakes.unusual_csr import (
+    BMP_STRING,
+    CN,
+    MICROSOFT_EXTENSIONS,
+    as_parameter,
+    build_csr,
+    der,
+    extension_request,
+    oid,
+    rdn,
+    san,
+)
+from tests.unit.services.orders.test_fallback import failing
+from tests.unit.services.world import ALICE, FixedClock, open_world, wish
+
+ID = CertificateId("alice", "test", "example.com")
+OWN = rdn((CN, "example.com"))
+OWN_NAMES = extension_request(san("example.com"))
+SECOND_COMMON_NAME = as_parameter(build_csr([OWN, rdn((CN, "admin"))], [OWN_NAMES]))
+MULTI_VALUED = der(0x30, oid("2b0601040182370d0201"), der(0x31, der(0x0C, b"a" * 60), der(0x0C, b"b" * 60)))
+MORE_NAMES = san("example.com", "admin")
+
+HIDDEN = {
+    "second common name": ([OWN, rdn((CN, "admin"))], [OWN_NAMES], "common name 'admin'"),
+    "between two good ones": ([OWN, rdn((CN, "admin")), OWN], [], "common name 'admin'"),
+    "in the same RDN": ([rdn((CN, "example.com"), (CN, "admin.example.com"))], [], "common name 'admin.example.com'"),
+    "as a BMPString": ([OWN, rdn((CN, "admin"), tag=BMP_STRING)], [], "common name 'admin'"),
+    "no host name": ([OWN, rdn((CN, "Jane Doe\n"))], [], r"common name 'Jane Doe\\n'"),
+    "second extension request": ([OWN], [OWN_NAMES, extension_request(MORE_NAMES)], "several extension requests"),
+    "behind Microsoft's request": (
+        [OWN],
+        [extension_request(kind=MICROSOFT_EXTENSIONS), extension_request(MORE_NAMES)],
+        "several extension requests",
+    ),
+    "beside a multi-valued attribute": (
+        [OWN],
+        [OWN_NAMES, extension_request(MORE_NAMES), MULTI_VALUED],
+        "several extension requests",
+    ),
+    "second subjectAltName": ([OWN], [extension_request(san("example.com"), MORE_NAMES)], "Duplicate"),
+}
+
+
+@pytest.mark.parametrize(("subject", "attributes", "message"), HIDDEN.values(), ids=HIDDEN)
+async def test_csr_with_hidden_name_is_refused(subject, attributes, message):
+    async with open_world() as world:
+        with pytest.raises(InvalidRequest, match=message):
+            await world.certificates.request(ALICE, wish(csr=as_parameter(build_csr(subject, attributes))))
+        assert world.ca.requests == []
+
+
+async def test_csr_may_repeat_requested_names():
+    names = san("example.com", "www.example.com")
+    attributes = [extension_request(names), extension_request(names, kind=MICROSOFT_EXTENSIONS)]
+    csr = build_csr([OWN, rdn((CN, "WWW.example.com")), rdn((CN, ""))], attributes)
+    async with open_world() as world:
+        await world.certificates.request(ALICE, wish(san="www.example.com", csr=as_parameter(csr)))
+        assert len(world.ca.issued) == 1
+
+
+def accept_hidden_names(patch):
+    """Behave like the releases without the check."""
+    for module in ("domain.keys", "services.orders.at_ca"):
+        patch.setattr(f"acme_manager.{module}.check_no_hidden_names", lambda *_: None)
+
+
+async def test_stored_csr_with_hidden_name_loads_but_is_not_renewed(monkeypatch):
+    storage = MemoryStorage(FixedClock())
+    with monkeypatch.context() as patch:
+        accept_hidden_names(patch)
+        async with open_world(storage) as world:
+            stored = await world.certificates.request(ALICE, wish(csr=SECOND_COMMON_NAME))
+
+    async with open_world(storage) as world:
+        with pytest.raises(InvalidRequest, match="common name 'admin'") as refusal:
+            await world.certificates.renew(ID, "due")
+        assert classify(refusal.value).name == REFUSED_KEY  # tells an agent to send a new CSR
+        assert world.ca.requests == []
+        assert (await world.certificates.get(ID)).cert == stored.cert
+
+        replaced = await world.certificates.update(ALICE, wish(csr=as_parameter(build_csr([OWN]))))
+        assert replaced.cert != stored.cert
+
+
+async def test_interrupted_order_with_hidden_name_is_dropped_by_next_leader(monkeypatch):
+    storage = MemoryStorage(FixedClock())
+    with monkeypatch.context() as patch:
+        accept_hidden_names(patch)
+        async with open_world(storage, before=failing(IssuerUnavailable("down"), at="finalize")) as world:
+            with pytest.raises(IssuerUnavailable):
+                await world.certificates.request(ALICE, wish(csr=SECOND_COMMON_NAME))
+
+    async with open_world(storage) as world:
+        with suppress(InvalidRequest):  # unless the resumed order has already ended
+            await world.certificates.outcome(ID)
+        assert world.ca.requests == []
+        assert world.ca.issued == {}
+        assert await world.issuing.open_orders.order_records.read_all() == []
