@@ -161,6 +161,7 @@ issuer:
   #   type: vault-pki
   #   role: clients
   #   engine: pki
+  #   restricted: true  # only for tokens and teams that name this issuer. Default: false
 
 # Named sets of variables for DNS providers. A request or an issuer specifies a set in dns_challenge; if it specifies a
 # provider or auto, the set with the longest zone that contains the record is used. Default: none.

@@ -29,14 +29,15 @@ from acme_manager.domain.keys import Csr, asks_for_client_auth, belong_together,
 from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.pasted import csr_as_sent
-from acme_manager.domain.patterns import outside
 from acme_manager.domain.request import listed
+from acme_manager.domain.restrictions import allows_issuer, refused_names
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import Scope, Token, end_of
 from acme_manager.errors import (
     AcmeManagerError,
     InvalidRequest,
     IssuerRateLimited,
+    NameNotAllowed,
     OperationInProgress,
     OrderUnderWay,
     RateLimited,
@@ -126,7 +127,7 @@ class Ordering:
             days=_days(wanted.get("notAfter"), now) if known_ca(facts.caa_identities).takes_lifetime else 0,
             acme_account=account.id,
         )
-        self.services.teams.check(certificate, asked_by=token.id)
+        self._authorize(token, certificate)
         await self._check(token, certificate, facts)
         order = AcmeOrder(
             id=secrets.token_urlsafe(16),
@@ -179,11 +180,21 @@ class Ordering:
         if text and await self.lineage.accounts.with_key(text) is not None:
             raise AcmeProblem("badCSR", "the CSR has the key of an account: create another key for the certificate")
 
+    def _authorize(self, token: Token, certificate: Certificate) -> None:
+        """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other refusal."""
+        try:
+            self.services.authorization.check(token, certificate, request_approval=True)
+        except NameNotAllowed as error:
+            if error.name == certificate.issuer:
+                raise AcmeProblem("unauthorized", str(error)) from error
+            raise
+
     def _check_names(self, token: Token, issuer: str, names: Sequence[Identifier]) -> None:
-        if token.issuers and outside([issuer], token.issuers):
+        """Report the token's own restrictions as ACME clients expect them, with a subproblem for each name."""
+        if not allows_issuer(token.issuers, issuer):
             allowed = listed(token.issuers)
             raise AcmeProblem("unauthorized", f"the token behind this account may not use '{issuer}', only: {allowed}")
-        refused = outside((one.value for one in names), token.domains)
+        refused = refused_names(token.domains, names)
         if refused:
             raise AcmeProblem(
                 "rejectedIdentifier",

@@ -45,6 +45,9 @@ _HEADER = """\
 # After a change: acme-manager-server -config-check -config-path={path}
 # The server reads it within 30 s.
 """
+_RESTRICTED_CA = """
+The private CA is restricted: add house-servers or house-clients to the allowed issuers of each token or team that is to
+use it ({manual})."""
 _START = """
 Next, start the server on this host:
 
@@ -138,6 +141,8 @@ class Files:
         with self._handing_out(key):
             self._write(places.config, "\n".join((header, *map(as_lines, sections))).encode())
             print(f"\nWritten: {', '.join(self.written)}")
+        if house:
+            print(_RESTRICTED_CA.format(manual=manual("client-certificates.md")))
         return name
 
     def change(self) -> str:
@@ -167,6 +172,8 @@ class Files:
             if text != before:
                 self._write(path, text.encode())
             print(f"Changed: {', '.join(self.written)}" if self.written else "Nothing had to be changed.")
+        if flags.house_ca and HOUSE_CA.keys() - config.issuers.keys():
+            print(_RESTRICTED_CA.format(manual=manual("client-certificates.md")))
         if names and text != before:
             print(f"\nThe server reads that within half a minute, and orders a certificate for {', '.join(names)}.")
             print("If the order fails, the home page says why.")

@@ -44,7 +44,12 @@ CAS = {
     "actalis": "https://acme-api.actalis.com/acme/directory",
 }
 HOUSE_CA: Mapping[str, Settings] = {
-    f"house-{role}": {"type": VAULT_PKI, "role": role, "description": f"the CA of the house, for {role}"}
+    f"house-{role}": {
+        "type": VAULT_PKI,
+        "role": role,
+        "description": f"the CA of the house, for {role}",
+        "restricted": True,
+    }
     for role in ("servers", "clients")
 }
 """The issuers of one's own CA (services/issuers/house_ca.py)."""

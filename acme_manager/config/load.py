@@ -310,7 +310,7 @@ def _kind_of_ca(raw: dict[Any, Any]) -> Iterator[Problem]:
             yield (key,), f"is only for 'type: {kind}'"
 
 
-def _check_issuer(name: str, raw: dict[Any, Any], named: Collection[Any]) -> Iterator[Problem]:
+def _check_issuer(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iterator[Problem]:
     """Check `issuer.<name>`; `named` are all issuers in the file."""
     if not re.fullmatch(r"[^\s/\\\x00-\x1f\x7f]+", name) or name in {".", ".."}:
         yield (), "must have a name without spaces or slashes: the name is part of paths and URLs"
@@ -324,11 +324,22 @@ def _check_issuer(name: str, raw: dict[Any, Any], named: Collection[Any]) -> Ite
         for key in ("kid", "hmac"):
             if raw.get(key) in (None, ""):
                 yield (key,), "is missing: 'eab: true' requires the value that you got from the CA"
+    yield from _check_fallback(name, raw, named)
+
+
+def _check_fallback(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iterator[Problem]:
     for index, other in _entries(raw, "fallback"):
         if other == name:
             yield ("fallback", index), "must be a different issuer: an issuer can't be its own fallback"
         elif isinstance(other, str) and other not in named:
             yield ("fallback", index), _no_issuer(other, [one for one in named if one != name])
+        elif isinstance(other, str) and _is_restricted(named[other]) and not _is_restricted(raw):
+            problem = f"'{other}' is restricted, but everybody who may use '{name}' would get certificates from it"
+            yield ("fallback", index), f"{problem}: remove this fallback, or set 'restricted: true' for '{name}' too"
+
+
+def _is_restricted(raw_issuer: object) -> bool:
+    return isinstance(raw_issuer, dict) and readers.is_true(raw_issuer.get("restricted"))
 
 
 def _check_dns_credentials(name: str, raw: dict[Any, Any]) -> Iterator[Problem]:

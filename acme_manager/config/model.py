@@ -211,6 +211,7 @@ class IssuerConfig:
         default=attrs.Factory(lambda self: f"vault:{self.engine}/{self.role}", takes_self=True)
     )
     description: str = ""  # what it is for, shown where people choose one
+    restricted: bool = False  # only for administrators, and for tokens and teams that name it in their `issuers`
     contact: str = ""  # an e-mail address, or several separated by commas
     eab: bool = False
     kid: Bare = ""

@@ -23,6 +23,9 @@ from acme_manager.errors import InvalidRequest
 _MOST_EFFORT = 100
 _SPECIAL = re.compile(r"[*?\[\]]")
 _GAP = re.compile(r"\[!?[^\]]+\]|\?|\*")
+_ELEMENT = re.compile(r"\[!?[^\]]+\]|.")  # a character class, or any other character of a pattern
+_NOT_IN_LABELS = frozenset(".:/")
+_ANY_LABEL = "x"
 _FILLINGS = ("a", "", ":a", "::a")  # for `*`: the last two are for IPv6 addresses
 _ONE = "a0-:._z"  # for what stands for a single character
 
@@ -94,6 +97,34 @@ def outside(texts: Iterable[str], patterns: Iterable[str]) -> list[str]:
     """Return the texts that no pattern covers."""
     wanted = prepared(tuple(patterns))
     return [text for text in texts if not wanted.cover(text)]
+
+
+def overlaps(name: str, patterns: tuple[str, ...]) -> bool:
+    """Return True if a certificate for this name is valid for any name that one of the patterns covers.
+
+    A wildcard name is valid for one more label, so `*.example.com` overlaps `vault.example.com` and `login.*`, but not
+    `*.pay.example.com`.
+    """
+    if matches(name, patterns):
+        return True
+    return name.startswith("*.") and _with_any_first_label(patterns).cover(_ANY_LABEL + name.removeprefix("*"))
+
+
+@functools.lru_cache(maxsize=1024)
+def _with_any_first_label(patterns: tuple[str, ...]) -> Patterns:
+    """Return the patterns with `_ANY_LABEL` in place of each beginning that can match exactly one label."""
+    variants = set[str]()
+    for pattern in patterns:
+        spelled = pattern if pattern.isascii() else _mapped(unicode_name(pattern))
+        if spelled.startswith("*"):
+            variants.add(_ANY_LABEL + spelled)
+        for element in _ELEMENT.finditer(spelled):
+            if element[0] in _NOT_IN_LABELS:
+                break
+            rest = spelled[element.end() :]
+            if rest.startswith((".", "*", "?", "[")):  # what can match the dot after the label
+                variants.add(_ANY_LABEL + rest)
+    return Patterns(variants)
 
 
 def escaped(text: str) -> str:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 import attrs
 import msgspec
 
-from acme_manager.domain.patterns import matches, outside
+from acme_manager.domain.names import bare_patterns
+from acme_manager.domain.patterns import overlaps
 
 
 @attrs.frozen(kw_only=True)
@@ -27,14 +26,18 @@ class Team:
     guards: tuple[str, ...] = ()  # patterns
     agreed: tuple[str, ...] = ()
 
-    def beyond(self, names: Iterable[str]) -> list[str]:
-        """Return the names that the owner may not have."""
-        return outside(names, self.names) if self.names else []
+    def normalized(self) -> Team:
+        """Return the team with its patterns spelled as those of tokens are."""
+        return attrs.evolve(
+            self,
+            names=bare_patterns(self.names),
+            issuers=tuple(pattern.strip() for pattern in self.issuers),
+            guards=bare_patterns(self.guards),
+        )
 
     def has_a_say(self, name: str) -> bool:
-        """Return whether others need its word for a name, or for a wildcard that covers one of those."""
-        covered = (one.partition(".")[2] for one in self.guards) if name.startswith("*.") else ()
-        return matches(name, self.guards) or name[2:] in covered
+        """Return True if the team protects a name, or any name that a wildcard certificate is valid for."""
+        return overlaps(name, self.guards)
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

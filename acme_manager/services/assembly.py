@@ -118,7 +118,7 @@ def make_services(
     issuing = make_issuing(
         base, revocations, limits, activity.progress, activity.attempts, before_new=access.host_tokens.release
     )
-    lifecycle = make_certificates(base, issuing, limits, access.teams, audit)
+    lifecycle = make_certificates(base, issuing, limits, access, audit)
     renewal = make_renewals(base, lifecycle.certificates, issuing.store, limits.budgets)
     operations = make_operations(
         base, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit
@@ -157,7 +157,7 @@ def make_services(
             reports=activity.reports,
         ),
         cleanup=make_cleanup(base, revocations.revoker, activity.reports),
-        preflight=make_preflight(base, activity.attempts, limits, access.teams),
+        preflight=make_preflight(base, activity.attempts, limits, lifecycle.authorization),
         notifier=make_notifications(base, problems.alerts, renewal.plans, audit),
         challenges=challenges,
         agent_packages=AgentPackages(context.flags.agent_packages),

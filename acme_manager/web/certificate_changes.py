@@ -492,7 +492,7 @@ async def _update_context(
     findings: Sequence[Finding] = (),
 ) -> dict[str, Any]:
     caller = viewer.acting_for(present.owner)
-    choices = await services().request_choices.find(caller, any_owner=viewer.admin)
+    choices = await services().request_choices.find(caller, any_owner=viewer.admin, current_issuer=present.issuer)
     words = None if anew is None else [_WORDS.get(field, LABELS.get(field, field)).lower() for field in anew]
     condition = (await services().catalogue.entry(present.id)).condition
     return fields_of(

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 import attrs
 import trio
 
 from acme_manager.config.ui import OidcConfig, rights_of
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import OWNER, RESERVED, Certificate
-from acme_manager.domain.names import names_at_once
-from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern, outside
-from acme_manager.domain.request import listed
+from acme_manager.domain.certificate import OWNER, RESERVED
+from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern
 from acme_manager.domain.session import Identity, LoginRights
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.team import Team
-from acme_manager.errors import Conflict, LoginDenied, NameNotAllowed, NotFound
+from acme_manager.errors import Conflict, LoginDenied, NotFound
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.base import Base
@@ -57,36 +55,6 @@ class Teams:
                     stored[owner] = team
             self.base.state.teams.match(stored)
 
-    def check(self, wanted: Certificate, *, asked_by: str = "") -> None:
-        """Raise NameNotAllowed for what an owner may not have, and doesn't have already.
-
-        If all that is missing is a team's word, it is asked: `asked_by` whom. Only the leader can do that.
-        """
-        owner, team = wanted.owner, self.base.state.team(wanted.owner)
-        present = self.base.state.certificates.get(wanted.id.key)
-        known = {one.value for one in present.identifiers} if present else set[str]()
-        names = [one.value for one in wanted.identifiers if one.value not in known]
-        ask = "an administrator can change that on the page Teams"
-        if beyond := self._new(owner, team.beyond(names)):
-            told = f"'{owner}' may not have {listed(beyond)}, only {listed(team.names)}: {ask}"
-            raise NameNotAllowed(told, beyond[0])
-        moved = present is None or present.issuer != wanted.issuer
-        if moved and team.issuers and outside([wanted.issuer], team.issuers):
-            told = f"'{owner}' may not use the issuer '{wanted.issuer}', only {listed(team.issuers)}: {ask}"
-            raise NameNotAllowed(told, wanted.issuer)
-        again = wanted.acme_account and not self._new(owner, names)  # a client that has lost its account renews
-        full = 0 < team.most_certificates <= self.base.state.certificates.page(owner, slice(0))[1]
-        if present is None and full and not again:
-            told = f"'{owner}' has {team.most_certificates} certificates, and may not have more: {ask}"
-            raise NameNotAllowed(told, names[0] if names else "")
-        self.approvals.require(wanted, requested_by=asked_by)
-
-    def _new(self, owner: str, names: Collection[str]) -> Sequence[str]:
-        """Return those of some names that an owner has in no certificate: a client can begin anew with its own."""
-        known = self.base.state.certificates.of(owner) if names else ()
-        there = {name for one in known for name in names_at_once(one.domain, one.san)}
-        return [name for name in names if name not in there]
-
     def all(self) -> Mapping[str, Team]:
         """Return all teams, by owner. Raises StillStarting."""
         self.base.state.require_loaded()
@@ -109,7 +77,7 @@ class Teams:
         if self.base.ring.format() < formats.TEAMS:
             raise Conflict("teams have to wait until every node runs this version")
         async with self._turn:
-            team = change(self.base.state.team(owner))
+            team = change(self.base.state.team(owner)).normalized()
             _check(owner, team)
             if owner not in self.owners.all():
                 self.owners.check_new(owner, "owner")

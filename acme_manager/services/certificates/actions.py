@@ -44,7 +44,7 @@ from acme_manager.errors import (
     Outdated,
     StaleVersion,
 )
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates import changes
 from acme_manager.services.certificates.checks import check_certificate_params, check_new_key, check_reach, read_names
 from acme_manager.services.certificates.jobs import Job, Work
@@ -67,9 +67,10 @@ def _to_nobody(_words: str) -> None: ...
 class Certificates(ReadableCertificates):
     """What callers may do with certificates. Scopes are checked before any of this (api/auth.py)."""
 
-    def __init__(self, issuing: Issuing, limits: RateLimits, teams: Teams) -> None:
+    def __init__(self, issuing: Issuing, limits: RateLimits, authorization: Authorization) -> None:
         super().__init__(issuing.base.state, issuing.store, issuing.attempts, issuing.open_orders)
-        self._base, self._issuing, self._limits, self.teams = issuing.base, issuing, limits, teams
+        self._base, self._issuing, self._limits = issuing.base, issuing, limits
+        self.authorization = authorization
 
     async def run(self, id: CertificateId, check: Callable[[], Work[T]]) -> T:
         """Check a request about a certificate, and run its work as a job, or join the same one."""
@@ -131,7 +132,7 @@ class Certificates(ReadableCertificates):
             raise InvalidRequest(f"invalid 'name' parameter: '{wanted.name}' {RESERVED}", "name")
         self.check_key(wanted.csr)
         self._check_new_name(caller, wanted)
-        self.teams.check(wanted, asked_by=caller.id)
+        self.authorization.check(caller, wanted, request_approval=True)
         return self.order(caller, wanted)
 
     def _rules(self, caller: Token) -> Common:
@@ -201,7 +202,7 @@ class Certificates(ReadableCertificates):
             work = partial(self._change_facts, wanted, old)
             return Work(id=wanted.id, signature=(wanted, old), run=work, quick=True, beside=old is None)
         _check_client(present)
-        self.teams.check(wanted, asked_by=caller.id)
+        self.authorization.check(caller, wanted, request_approval=True)
         demands = self._state.demands_on(present)
         wanted = changes.with_new_key(wanted, present, demands)
         check_new_key(demands, wanted, present, reason)
@@ -348,7 +349,8 @@ class Certificates(ReadableCertificates):
 
         async def work(job: Job[StoredCertificate]) -> StoredCertificate:
             counted = self._limits.counted(caller, wanted) if caller and earlier() is None else nullcontext()
-            with counted:
+            reserved = self.authorization.reserve_quota(wanted) if caller else nullcontext()
+            with reserved, counted:
                 return await self._issuing.issue(
                     wanted, job, before=before, revoke=revoke, reason=reason, heeded=heeded
                 )
@@ -495,7 +497,7 @@ class ClientOrders:
         present = state.certificates.get(_named(caller, params).key)
         wanted = check_certificate_params(caller, params, base.context.settings.common, base.issuers, present)
         wanted = replace(wanted, **asked)
-        self.certificates.teams.check(wanted, asked_by=caller.id)
+        self.certificates.authorization.check(caller, wanted, request_approval=True)
         old = None
         if present is not None:
             old, demands = state.revocation_of(present), state.demands_on(present)

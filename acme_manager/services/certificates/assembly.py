@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.assembly import AccessServices
+from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.base import Base
@@ -26,6 +27,7 @@ _SOON = 10.0  # seconds; a run with nothing to do costs nothing
 class CertificateServices:
     """Single certificates."""
 
+    authorization: Authorization
     certificates: Certificates
     removal: Removal
     client_orders: ClientOrders
@@ -46,12 +48,13 @@ def make_revocations(base: Base, progress: IssuanceProgress) -> Revocations:
 
 
 def make_certificates(
-    base: Base, issuing: Issuing, limits: LimitServices, teams: Teams, audit: Audit
+    base: Base, issuing: Issuing, limits: LimitServices, access: AccessServices, audit: Audit
 ) -> CertificateServices:
     """Make the actions on certificates, on top of the path of an order."""
     context, leading = base.context, base.duties.leading
     orders = issuing.open_orders
-    certificates = Certificates(issuing, limits.rate_limits, teams)
+    authorization = Authorization(base=base, approvals=access.approvals, open_order_keys=orders.records.keys)
+    certificates = Certificates(issuing, limits.rate_limits, authorization)
     pasted_keys = PastedKeys(base=base, audit=audit, revocations=orders.revocations)
     shared_names = SharedNames(base=base, audit=audit, renamed=issuing.store.renamed)
     leading.every(_SOON, "shared names", shared_names.run_once)
@@ -61,10 +64,13 @@ def make_certificates(
     leading.every(_INTERVAL, "deletions", removal.finish_deletions)
     leading.every(_INTERVAL, "cut-off revocations", removal.finish_revocations)
     return CertificateServices(
+        authorization=authorization,
         certificates=certificates,
         removal=removal,
         client_orders=ClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
-        request_choices=RequestChoices(base=base, owners=teams.owners, budgets=limits.budgets, dns=context.solvers),
+        request_choices=RequestChoices(
+            base=base, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=context.solvers
+        ),
         pasted_keys=pasted_keys,
         shared_names=shared_names,
     )

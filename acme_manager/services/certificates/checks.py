@@ -5,7 +5,7 @@ The first complaint is worded as in the Go program, because scripts search for i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import ParamSpec, TypeVar
 
@@ -16,20 +16,17 @@ from acme_manager.config.model import Common
 from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, quoted
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, check_csr, parse_csr, parse_key_type, same_key
 from acme_manager.domain.labels import check_labels, parse_labels
-from acme_manager.domain.lookalikes import did_you_mean, did_you_mean_domain
 from acme_manager.domain.names import Identifier, check_one_challenge, parse_identifier, parse_san
 from acme_manager.domain.operation import Demands
-from acme_manager.domain.patterns import outside
 from acme_manager.domain.planning import parse_window
-from acme_manager.domain.request import Reason, listed
+from acme_manager.domain.request import Reason
+from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.sizes import CERTIFICATE_KEY, CSR, KIB, NAMES_TEXT, check_sizes, size_of
 from acme_manager.domain.token import Token
-from acme_manager.errors import CertificateNotFound, Complaint, InvalidRequest, NameNotAllowed, raise_if_any
+from acme_manager.errors import CertificateNotFound, Complaint, InvalidRequest, raise_if_any
 from acme_manager.services.issuers.issuers import Issuers
 
 _MUCH, _MUCH_OF_A_CSR = 1000, 8 * KIB  # characters to parse in a thread
-
-_COMPARED = 100  # names to look for similar ones to
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -80,26 +77,15 @@ def check_certificate_params(
         where = "name" if params.name else "domain"
         raise InvalidRequest(f"'{where}' is too long: with owner and issuer, at most {CERTIFICATE_KEY} bytes", where)
     issuers.solver_for(replace(wanted, issuer=orders_at))
-    check_allowed(caller, params.issuer, wanted.identifiers)
+    check_token_restrictions(caller, params.issuer, wanted.identifiers)
     return wanted
-
-
-def check_allowed(caller: Token, issuer: str, identifiers: Iterable[Identifier]) -> None:
-    """Check a request against the token's allow-lists. Raises NameNotAllowed."""
-    if caller.issuers and outside([issuer], caller.issuers):
-        raise NameNotAllowed(f"you may not use issuer '{issuer}'{did_you_mean(issuer, caller.issuers)}", issuer)
-    if caller.domains:
-        refused = outside((one.value for one in identifiers), caller.domains)
-        if refused:
-            near = did_you_mean_domain(refused[:_COMPARED], caller.domains[:_COMPARED])
-            raise NameNotAllowed(f"you may not request: {listed(refused)}{near}", refused[0])
 
 
 def check_reach(caller: Token, present: Certificate) -> None:
     """Check that a token may change an existing certificate. Raises NameNotAllowed, CertificateNotFound if hidden."""
     if not caller.read_access.covers(present):
         raise CertificateNotFound(present.id.key)
-    check_allowed(caller, present.issuer, present.identifiers)
+    check_token_restrictions(caller, present.issuer, present.identifiers)
 
 
 class Complaints(list[Complaint]):

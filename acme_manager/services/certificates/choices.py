@@ -12,8 +12,8 @@ from acme_manager.config.http_stores import OWN
 from acme_manager.config.model import AUTO, IssuerConfig
 from acme_manager.dns.providers import Tier, lets_in
 from acme_manager.dns.solver import DnsSolvers
-from acme_manager.domain.patterns import outside
 from acme_manager.domain.token import Token
+from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.base import Base
 from acme_manager.services.limits.budgets import Budgets, IssuerBudget, report
@@ -49,16 +49,20 @@ class RequestChoices:
     """The choices of each caller, on any node."""
 
     base: Base
+    authorization: Authorization
     owners: Owners
     budgets: Budgets
     dns: DnsSolvers
 
-    async def find(self, caller: Token, *, any_owner: bool) -> Choices:
-        """Return what a caller may choose from; with `any_owner`, for any owner. Raises no AcmeManagerError."""
+    async def find(self, caller: Token, *, any_owner: bool, current_issuer: str = "") -> Choices:
+        """Return what a caller may choose from; with `any_owner`, for any owner. Raises no AcmeManagerError.
+
+        `current_issuer` is the issuer of the certificate that is being edited, which it may always keep.
+        """
         configs = [
             one
             for name, one in sorted(self.base.context.settings.issuers.items())
-            if not caller.issuers or not outside([name], caller.issuers)
+            if any_owner or name == current_issuer or self.authorization.may_use_issuer(caller, name)
         ]
         sets = [
             one

@@ -384,7 +384,6 @@ class Removal:
         await self._revoke_and_delete(id, job, reason=reason)
 
     async def _restore(self, id: CertificateId, caller: Token, _job: Job[StoredCertificate]) -> StoredCertificate:
-        store, revocations = self.issuing.store, self.revocations
         if (there := self.base.state.certificates.get(id.key)) is not None:
             raise CertificateExists(id.key) if caller.read_access.covers(there) else CertificateNotFound(id.key)
         found = await self.deleted(id, caller.read_access)
@@ -392,6 +391,20 @@ class Removal:
             check_reach(caller, found.stored.certificate)
         elif caller.write_access.limited:
             raise CertificateNotFound(id.key)
+        authorization = self.certificates.authorization
+        stored = found.stored or await self._read_deleted(id, found.facts.version)
+        authorization.check(caller, stored.certificate, request_approval=True)
+        with authorization.reserve_quota(stored.certificate):
+            return await self._undelete(id, found)
+
+    async def _read_deleted(self, id: CertificateId, version: int) -> StoredCertificate:
+        """Read a deleted version of which there is no copy. Storage shows it only while it is undeleted."""
+        stored = await self.issuing.store.undelete(id, version)
+        await self.issuing.store.delete(id)
+        return stored
+
+    async def _undelete(self, id: CertificateId, found: ReadVersion) -> StoredCertificate:
+        store, revocations = self.issuing.store, self.revocations
         await self.deletions.forget(id)  # one that was left would have the next leader revoke it
         stored = await store.undelete(id, found.facts.version)
         serial = revocations.versions.judge(found.facts.version, stored).facts.serial

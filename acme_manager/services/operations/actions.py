@@ -28,6 +28,7 @@ from acme_manager.domain.labels import check_labels, relabelled
 from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.domain.operation import Operation, OperationKind, OperationState, Selector, check_selector, instant_of
 from acme_manager.domain.request import LabelParams, OperationParams, Reason, listed, parse_reason
+from acme_manager.domain.restrictions import administrator_for
 from acme_manager.domain.searching import typed_serial
 from acme_manager.domain.sizes import ENTRY, check_sizes
 from acme_manager.domain.times import milliseconds
@@ -181,7 +182,7 @@ class Operations:
                 why = "; ".join(await survey.unmatched())
                 raise InvalidRequest(f"there is nothing to do for this selection{why and f': {why}'}{near}")
             survey.check_unique()
-            survey.check_teams()
+            survey.check_move(self.previewing.authorization)
             self._check_format(wanted)
             await self.base.ring.confirm()
             if first is not None:
@@ -460,11 +461,12 @@ class QuickChanges:
             raise InvalidRequest(f"'to' must be an owner that has a token, a certificate or a group{near}", "to")
         found = await self.operations.selected(params)
         wanted = [one for one in found if one.owner != params.to]
+        authorization = self.certificates.authorization
 
         async def change(one: Certificate) -> None:
             moved = replace(one, owner=params.to)
             self._check_users(one, params.to)
-            self.certificates.teams.check(moved)
+            authorization.check(administrator_for(params.to), moved)
             if is_own(one):
                 raise InvalidRequest("it is this server's own")
             if self.base.state.disclosed(one):
@@ -472,7 +474,9 @@ class QuickChanges:
             self.base.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
             if not params.preview:
                 work = partial(self._transfer, one.id, params.to)
-                tell(one.key, (await self.base.jobs.run(one.key, ("transfer", params.to), work)).key)
+                with authorization.reserve_quota(moved):
+                    transferred = await self.base.jobs.run(one.key, ("transfer", params.to), work)
+                tell(one.key, transferred.key)
 
         return await change_many(change, wanted, selected=len(found))
 

@@ -28,6 +28,7 @@ from acme_manager.domain.operation import MOST_FAILURES, Failure, Operation, Ope
 from acme_manager.domain.request import listed
 from acme_manager.domain.token import Token
 from acme_manager.errors import IN_FILE, AcmeManagerError, InvalidRequest
+from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.base import Base
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.limits.budgets import Budgets
@@ -85,6 +86,7 @@ class Previewing:
     """The preview of what an operation would do."""
 
     base: Base
+    authorization: Authorization
     budgets: Budgets
 
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
@@ -97,7 +99,7 @@ class Previewing:
         moved, listed_there, host_keys, clients = list[Certificate](), list[str](), 0, 0
         survey = await Survey.of(base.state, operation, base.clock)
         survey.check_unique()
-        survey.check_teams()
+        survey.check_move(self.authorization)
         async for certificate in Gently(filter(None, map(base.state.certificates.get, sorted(survey.left)))):
             issuer = operation.to or certificate.next_issuer
             issuers[issuer] += 1

@@ -359,6 +359,7 @@ def make_operations(
     context, duties = base.context, base.duties
     previewing = Previewing(
         base=base,
+        authorization=lifecycle.authorization,
         budgets=budgets,
         seconds_per_order=IssuanceMetrics.on(context.registry).seconds_per_order,
         is_listed=lambda one: any(installed.listed for _, installed in reports.of(one.id)),

@@ -14,13 +14,14 @@ import trio
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.issued import others_of, serials_of
 from acme_manager.domain.operation import MOST_FAILURES, Failure, Operation, OperationKind, OperationState, plain_serial
-from acme_manager.domain.patterns import outside
 from acme_manager.domain.planning import RenewalState
 from acme_manager.domain.request import Reason, listed
+from acme_manager.domain.restrictions import administrator_for
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.domain.token import Scope, Token, end_of
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.ports import Clock
+from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.agenda import Backlog
 from acme_manager.services.state import State
 from acme_manager.structure import Gently
@@ -248,13 +249,26 @@ class Survey:
             found.append(f"serial numbers that the selection finds no certificate for: {listed(unknown)}")
         return found
 
-    def check_teams(self) -> None:
-        """Raise InvalidRequest if certificates are to move to an issuer that their owners may not use."""
-        to, owners = self.operation.to, {key.partition("/")[0] for key in self.left}
-        limits = {one: self._state.team(one).issuers for one in owners if to}
-        if found := sorted(one for one, issuers in limits.items() if issuers and outside([to], issuers)):
+    def check_move(self, authorization: Authorization) -> None:
+        """Raise InvalidRequest if certificates are to move to an issuer that their owners may not use.
+
+        A move changes no names, so one certificate of each owner decides for all.
+        """
+        to = self.operation.to
+        if not to:
+            return
+        certificates = filter(None, map(self._state.certificates.get, self.left))
+        refused = []
+        for owner, certificate in {certificate.owner: certificate for certificate in certificates}.items():
+            try:
+                authorization.check(administrator_for(owner), certificate, move_to=to)
+            except NameNotAllowed:
+                refused.append(owner)
+        if refused:
             remedy = "leave their certificates out, or allow it to them on the page Teams"
-            raise InvalidRequest(f"invalid 'to' parameter: {listed(found)} may not use '{to}': {remedy}", "to")
+            raise InvalidRequest(
+                f"invalid 'to' parameter: {listed(sorted(refused))} may not use '{to}': {remedy}", "to"
+            )
 
     def check_unique(self) -> None:
         """Raise InvalidRequest for serial numbers that several CAs have given: private ones may count from 1.

@@ -26,7 +26,7 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, RateLimited, Rejected
 from acme_manager.http01.leads_here import LeadsHere, leads_here
 from acme_manager.ports import Step
-from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.activity.attempts import ISSUED, Attempts
 from acme_manager.services.base import Base
 from acme_manager.services.certificates.checks import read_names
@@ -121,7 +121,7 @@ class Preflight:
     dns: DnsSolvers
     limits: LimitServices
     revoked: RevokedSerials
-    teams: Teams
+    authorization: Authorization
     leads_here: LeadsHere = leads_here
 
     async def check(self, caller: Token, params: CertificateParams) -> list[Finding]:
@@ -138,7 +138,7 @@ class Preflight:
             *await aside(len(zones) > _MANY_ZONES, look_at_spelling, question, zones),
             *look_at_fields(question),
             *look_at_key(question, self.base.context.settings.common, self.revoked),
-            *look_at_allowed(question, self.teams),
+            *look_at_allowed(question, self.authorization),
             *(one for several in found for one in several),
         ]
 
@@ -170,7 +170,7 @@ class Preflight:
         }
 
     def _is_refused(self, question: Question) -> bool:
-        return any(one.ok is False for one in look_at_allowed(question, self.teams))
+        return any(one.ok is False for one in look_at_allowed(question, self.authorization))
 
     async def _look_at_challenge(self, question: Question, issuer: AskedIssuer) -> Sequence[Finding]:
         wanted, names = question.wanted, question.names
@@ -270,9 +270,9 @@ async def look_at_servers(question: Question, lookup: Lookup) -> Sequence[Findin
 _AHEAD_INTERVAL = 6 * 3600.0  # seconds; a run looks up the names of some certificates in DNS
 
 
-def make_preflight(base: Base, attempts: Attempts, limits: LimitServices, teams: Teams) -> Preflight:
+def make_preflight(base: Base, attempts: Attempts, limits: LimitServices, authorization: Authorization) -> Preflight:
     """Make the preflight checks of requests, and those of challenges that a CA will ask for again."""
     dns, revoked = base.context.solvers, RevokedSerials(base.ring, base.clock)
     ahead = ChallengesAhead(base=base, attempts=attempts, dns=dns)
     base.duties.leading.every(_AHEAD_INTERVAL, "challenges ahead", ahead.run_once)
-    return Preflight(base=base, dns=dns, limits=limits, revoked=revoked, teams=teams)
+    return Preflight(base=base, dns=dns, limits=limits, revoked=revoked, authorization=authorization)

@@ -17,11 +17,12 @@ from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier, registered_domain
 from acme_manager.domain.request import Finding, listed
+from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.token import Token
 from acme_manager.errors import IN_FILE, AcmeManagerError, Denied, InvalidRequest, Rejected, Unavailable
 from acme_manager.ports import IssuerFacts
-from acme_manager.services.access.teams import Teams
-from acme_manager.services.certificates.checks import check_allowed, check_days, check_key, check_name
+from acme_manager.services.access.authorization import Authorization
+from acme_manager.services.certificates.checks import check_days, check_key, check_name
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import Issuers
 
@@ -101,18 +102,17 @@ def look_at_key(question: Question, common: Common, revoked: RevokedSerials) -> 
     return found or complaints("key", revoked.check_key, params.csr) or [usable]
 
 
-def look_at_allowed(question: Question, teams: Teams) -> list[Finding]:
-    """Check that the token's lists cover the issuer and the names, and that its owner may have them."""
+def look_at_allowed(question: Question, authorization: Authorization) -> list[Finding]:
+    """Check that the caller may have these names from this issuer. Sends no approval request."""
     caller, issuer = question.caller, question.params.issuer
-    found = complaints("allowed", check_allowed, caller, issuer, ())
-    found += complaints("allowed", check_allowed, attrs.evolve(caller, issuers=()), issuer, question.names)
-    remedy = "ask an administrator to allow it"
-    refused = [replace(one, remedy=remedy) for one in found]
-    return (
-        refused
-        or (complaints("allowed", teams.check, question.wanted) if question.names else [])
-        or [Finding(check="allowed", ok=True, detail="you may request these names from this issuer")]
-    )
+    # The token's issuers and names are checked apart first, so that both mistakes are reported at once.
+    found = complaints("allowed", check_token_restrictions, caller, issuer, ())
+    found += complaints("allowed", check_token_restrictions, attrs.evolve(caller, issuers=()), issuer, question.names)
+    if found:
+        return [replace(finding, remedy="ask an administrator to allow it") for finding in found]
+    if question.names:
+        found = complaints("allowed", authorization.check, caller, question.wanted)
+    return found or [Finding(check="allowed", ok=True, detail="you may request these names from this issuer")]
 
 
 def complaints(check: str, function: Callable[..., object], *args: object) -> list[Finding]:

@@ -72,7 +72,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
         await cluster.command(running, "storage", "ca-signed", str(tmp_path / "signed.pem"))
         assert (done := await completed(COMMAND[1:], folder=running.folder, env={})).returncode == 0, done
         running.program.send(signal.SIGHUP)
-        token = await running.new_token()
+        token = await running.new_token(issuers=list(PURPOSES))
         async with running.client(token) as client:
 
             async def healthy() -> bool:

@@ -328,7 +328,10 @@ def test_a_ca_of_ones_own_takes_one_answer_or_one_command_later(run: Run) -> Non
     asked, text = content(), Path("config.yml").read_text()
     assert asked["issuer"].keys() == {"letsencrypt", "house-servers", "house-clients"}
     Path("config.yml").write_text(text[: text.index("  house-")] + text[text.index("\nstorage:") :])
-    assert run("-house-ca")[0] == 0
+    assert [name for name, issuer in asked["issuer"].items() if not issuer.get("restricted")] == ["letsencrypt"]
+    code, output = run("-house-ca")
+    assert code == 0
+    assert "The private CA is restricted" in output
     assert content() == asked
     assert run("-house-ca")[1] == "Nothing had to be changed.\n"
 

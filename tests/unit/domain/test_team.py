@@ -22,9 +22,34 @@ def test_a_team_has_a_say_about_what_it_guards_and_wildcards_that_cover_it(name:
     assert Team(guards=("pay.example", "s*.test")).has_a_say(name) is has
 
 
-def test_a_team_without_names_may_have_any() -> None:
-    assert Team().beyond(["a.example"]) == []
-    assert Team(names=("*.example",)).beyond(["a.example", "a.test"]) == ["a.test"]
+@pytest.mark.parametrize(
+    ("pattern", "wildcard", "protected"),
+    [
+        ("Vault.B.Example.com", "*.b.example.com", True),
+        ("kasse.bücher.example", "*.xn--bcher-kva.example", True),
+        ("büro.xn--bcher-kva.example", "*.xn--bcher-kva.example", True),
+        ("kasse\u3002bücher.example", "*.xn--bcher-kva.example", True),
+        ("login.*.example.com", "*.d.example.com", True),
+        ("login.*", "*.c.example.com", True),
+        ("*pay.example.com", "*.example.com", True),
+        ("db-[0-9].example.com", "*.example.com", True),
+        ("login*com", "*.example.com", True),
+        ("*.pay.example.com", "*.example.com", False),
+        ("a.b.example.com", "*.example.com", False),
+        ("example.com", "*.example.com", False),
+        ("login.*.example.com", "*.example.com", False),
+        ("admin", "*.example.com", False),
+        ("spiffe://*", "*.example.com", False),
+        ("fd00:*", "*.example.com", False),
+    ],
+)
+def test_wildcard_is_protected_if_it_is_valid_for_a_protected_name(pattern, wildcard, protected):
+    assert Team(guards=(pattern,)).has_a_say(wildcard) is protected
+
+
+def test_team_patterns_are_normalized_like_token_patterns():
+    typed = Team(names=(" https://shop.example/ ",), issuers=(" test",), guards=("pay.example.",))
+    assert typed.normalized() == Team(names=("shop.example",), issuers=("test",), guards=("pay.example",))
 
 
 def test_members_of_a_teams_groups_act_for_it() -> None:

@@ -1,0 +1,143 @@
+"""Decides whether a principal may hold a certificate's names from its issuer.
+
+Every path that creates or revives a certificate calls `Authorization.check`. A principal is a `Token`: administrators,
+people in the web UI and the server itself have one that is not stored. Scopes are checked earlier, by the route.
+
+A certificate keeps the names and the issuer that it has, so a stricter rule never blocks a renewal.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+
+import attrs
+
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.names import Identifier, names_at_once
+from acme_manager.domain.request import listed
+from acme_manager.domain.restrictions import allows_issuer, check_token_restrictions, has_grant, refused_names
+from acme_manager.domain.token import Token, maker_of
+from acme_manager.errors import NameNotAllowed
+from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.base import Base
+
+_TEAM_ADVICE = "an administrator can change that on the page Teams"
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Authorization:
+    """The rules for who may hold which names. Any node can check them; only the leader knows the orders in progress.
+
+    `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA.
+    """
+
+    base: Base
+    approvals: Approvals
+    open_order_keys: Callable[[], Iterable[str]]
+    _reservations: Counter[str] = attrs.field(factory=Counter, init=False)  # by certificate key
+
+    def check(self, caller: Token, wanted: Certificate, *, move_to: str = "", request_approval: bool = False) -> None:
+        """Raise NameNotAllowed unless the caller may have this certificate for its owner.
+
+        The order is: token restrictions, restricted issuer, the team's issuers and names, its quota, protected names.
+        `move_to` is the issuer that a bulk operation is to move the certificate to. With `request_approval`, an
+        approval request is sent if nothing else is missing; only the leader can do that.
+        """
+        check_token_restrictions(caller, wanted.issuer, wanted.identifiers)
+        present = self.base.state.certificates.get(wanted.id.key)
+        issuer, added = self._additions(wanted, present)
+        if added or move_to:
+            self._check_issuer(caller, wanted.owner, move_to or issuer)
+        if added:
+            self._check_team_names(wanted.owner, issuer, added)
+            self._check_quota(wanted)
+            self.approvals.require(wanted, requested_by=caller.id if request_approval else "")
+
+    def may_use_issuer(self, caller: Token, issuer: str) -> bool:
+        """Return True if the caller may request new names from an issuer."""
+        try:
+            check_token_restrictions(caller, issuer, ())
+            self._check_issuer(caller, caller.username, issuer)
+        except NameNotAllowed:
+            return False
+        return True
+
+    @contextmanager
+    def reserve_quota(self, wanted: Certificate) -> Iterator[None]:
+        """Count a certificate towards its owner's quota while the block creates it.
+
+        Raises NameNotAllowed if other requests have used up the quota since `check`.
+        """
+        self._check_quota(wanted)
+        key = wanted.id.key
+        self._reservations[key] += 1
+        try:
+            yield
+        finally:
+            self._reservations[key] -= 1
+            if not self._reservations[key]:
+                del self._reservations[key]
+
+    def _additions(self, wanted: Certificate, present: Certificate | None) -> tuple[str, Sequence[Identifier]]:
+        """Return the issuer that gets the order, and the names that the certificate doesn't have from it yet."""
+        if present is None:
+            return wanted.next_issuer, wanted.identifiers
+        current_issuer = self.base.state.demands_on(present).move_to or present.next_issuer
+        if wanted.issuer not in {present.issuer, current_issuer}:
+            return wanted.issuer, wanted.identifiers
+        held = set(present.identifiers)
+        return current_issuer, [identifier for identifier in wanted.identifiers if identifier not in held]
+
+    def _check_issuer(self, caller: Token, owner: str, issuer: str) -> None:
+        team = self.base.state.team(owner)
+        if not allows_issuer(team.issuers, issuer):
+            message = f"'{owner}' may not use the issuer '{issuer}', only {listed(team.issuers)}: {_TEAM_ADVICE}"
+            raise NameNotAllowed(message, issuer)
+        config = self.base.context.settings.issuers.get(issuer)
+        if config is None or not config.restricted or has_grant(caller, team, issuer):
+            return
+        grantees = f"the team '{owner}'"
+        if self.base.state.tokens.get(caller.id) is not None and not maker_of(caller):
+            grantees = f"the token {caller.id}, or of {grantees}"
+        raise NameNotAllowed(
+            f"the issuer '{issuer}' is restricted: ask an administrator to add '{issuer}' to the allowed issuers of "
+            f"{grantees}. A pattern such as '*' is not enough",
+            issuer,
+        )
+
+    def _check_team_names(self, owner: str, issuer: str, identifiers: Sequence[Identifier]) -> None:
+        patterns = self.base.state.team(owner).names
+        refused = self._not_held(owner, issuer, refused_names(patterns, identifiers))
+        if refused:
+            message = f"'{owner}' may not have {listed(refused)}, only {listed(patterns)}: {_TEAM_ADVICE}"
+            raise NameNotAllowed(message, refused[0])
+
+    def _check_quota(self, wanted: Certificate) -> None:
+        owner, certificates = wanted.owner, self.base.state.certificates
+        quota = self.base.state.team(owner).most_certificates
+        if not quota or certificates.get(wanted.id.key) is not None:
+            return
+        _, stored = certificates.page(owner, slice(0))
+        unfinished = {*self._reservations, *self.open_order_keys()} - {wanted.id.key}
+        in_progress = sum(key.startswith(f"{owner}/") and certificates.get(key) is None for key in unfinished)
+        if stored + in_progress < quota:
+            return
+        names = [identifier.value for identifier in wanted.identifiers]
+        if wanted.acme_account and not self._not_held(owner, wanted.issuer, names):
+            return  # an ACME client that has lost its account renews under a new key
+        usage = f"{stored} certificates"
+        if in_progress:
+            usage += f" and {in_progress} in progress"
+        raise NameNotAllowed(f"'{owner}' has {usage}, and may not have more than {quota}: {_TEAM_ADVICE}", names[0])
+
+    def _not_held(self, owner: str, issuer: str, names: Sequence[str]) -> Sequence[str]:
+        """Return the names that no certificate of the owner has from this issuer."""
+        if not names:
+            return ()
+        held = set[str]()
+        for certificate in self.base.state.certificates.of(owner):
+            if issuer in {certificate.issuer, certificate.next_issuer}:
+                held.update(names_at_once(certificate.domain, certificate.san))
+        return [name for name in names if name not in held]
