@@ -27,7 +27,26 @@ _READS = frozenset({"GET", "HEAD"})  # none of them changes anything, or returns
 
 
 def require_token(scope: Scope | None = None) -> Token:
-    """Return the caller's token. Raises NotAuthenticated, and MissingScope before the response reveals what exists."""
+    """Return the caller's token. Raises NotAuthenticated, and MissingScope before the response reveals what exists.
+
+    Without a `scope`, any scope except `report` is sufficient.
+    """
+    token = require_any_token()
+    if scope is None:
+        refuse_report_only(token)
+    else:
+        require_scope(token, scope)
+    return token
+
+
+def refuse_report_only(token: Token) -> None:
+    """Raise MissingScope if the token may only submit discovered certificates."""
+    if token.is_report_only:
+        raise MissingScope(Scope.READ)
+
+
+def require_any_token() -> Token:
+    """Return the caller's token, even if its only scope is `report`. Raises NotAuthenticated."""
     request = current_request()
     header = request.headers.get("Authorization", "")
     if not header and "X-API-Key" in request.headers:
@@ -38,8 +57,6 @@ def require_token(scope: Scope | None = None) -> Token:
     request.renewal_due = services().tokens.renewal_due(token, bearer)
     request.owner, request.actor, request.purpose = token.username, f"token {token.id}", token.purpose
     take_share(token.username)
-    if scope is not None:
-        require_scope(token, scope)
     return token
 
 

@@ -55,6 +55,13 @@ async def read_body(shape: type[P], *, strict: bool = False) -> P:
     return value
 
 
+async def sent_fields() -> frozenset[str]:
+    """Return the lower-case keys of the current request's body whose value is not `null`. Call `read_body` first."""
+    body = await current_request().content()
+    record = await aside(len(body) > _MUCH, _first_value, _text(body))
+    return frozenset(key.lower() for key, value in (record or {}).items() if value is not None)
+
+
 def decode(body: bytes, shape: type[P], *, strict: bool = False, ignored: list[str] | None = None) -> P:
     """Convert a JSON object to an attrs value. Raises InvalidRequest with every complaint.
 

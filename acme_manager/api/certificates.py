@@ -11,7 +11,7 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.api.answers import answer, answer_lines, filled
-from acme_manager.api.auth import require_scope, require_token
+from acme_manager.api.auth import require_any_token, require_scope, require_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import CERTIFICATE, on_leader
 from acme_manager.api.listing import (
@@ -235,7 +235,7 @@ async def list_certificates() -> Response:
 
     `Cluster-Nodes` has the addresses of all nodes, unless a proxy or `ui.external_url` stands for them.
     """
-    caller = require_token()
+    caller = require_any_token()  # an agent that only reports discovered certificates needs its empty list
     query = Listing(current_request().args)
     page = await query.select(services().certificates, caller.read_access)
     lines = read_lines(page.certificates, caller.read_access)
@@ -375,7 +375,7 @@ def _still_valid(versions: Sequence[CertificateVersion], what: str, flag: str) -
 
 async def _asked(shape: type[P], scope: Scope) -> tuple[Token, P]:
     """Return the caller, and what it asks for. If the token lacks the scope, the refusal names the certificate."""
-    caller, params = require_token(), await read_body(shape)
+    caller, params = require_any_token(), await read_body(shape)
     _note_names(params.issuer, params.domain, params.name, whole=shape is CertificateParams)
     require_scope(caller, scope)
     return caller, params

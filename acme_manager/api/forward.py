@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import math
+import secrets
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -124,6 +125,12 @@ class Forwarder:
         leader, url = self._cluster.leader(), self._url()
         deadline = f"{max(due - trio.current_time(), 0.001):.3f}"
         outgoing = build(request, url, body, {HOP: self._cluster.name, DEADLINE: deadline})
+        api_key = request.headers.get("X-API-Key", "")
+        key_accepted = bool(api_key) and _accepts_api_key(api_key)
+        if api_key and not key_accepted:
+            # The leader may still have a key that this node's configuration has dropped. With a random key in its
+            # place, the leader refuses the request, and counts and audits it like any other wrong key.
+            outgoing.headers["X-API-Key"] = secrets.token_urlsafe()
         with trio.fail_at(due + self._waits().grace):
             async with background(partial(self._notice_takeover, leader)):
                 answer = await self._ask(outgoing, leader)
@@ -132,10 +139,8 @@ class Forwarder:
         body, status = await answer.get_data(as_text=False), answer.status_code
         if status == 405 or (status == 404 and _NO_SUCH_PAGE in body):  # it does not know the address
             raise Unavailable(f"the leader '{leader}' can't do this: its release may be older", 60.0)
-        if answer.headers.get("WWW-Authenticate") == API_KEY_CHALLENGE and (key := request.headers.get("X-API-Key")):
-            with suppress(NotAuthenticated):
-                services().tokens.check_api_key(typed(key))
-                answer = problem_response(NotAuthenticated(_OTHER_KEYS.format(leader=leader)), request)
+        if answer.headers.get("WWW-Authenticate") == API_KEY_CHALLENGE and key_accepted:
+            answer = problem_response(NotAuthenticated(_OTHER_KEYS.format(leader=leader)), request)
         request.owner = answer.headers.get("Owner", "")
         request.passed_to = leader or str(url)
         return answer
@@ -242,6 +247,14 @@ def on_leader(action: str = "") -> Callable[[Handler], Handler]:
 async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Response:
     """Return the handler's response to the current request, from the leader. Raises what `Forwarder.serve` raises."""
     return await cast("Forwarder", current_app.extensions[EXTENSION]).serve(current_request(), handler)
+
+
+def _accepts_api_key(header: str) -> bool:
+    try:
+        services().tokens.check_api_key(typed(header))
+    except NotAuthenticated:
+        return False
+    return True
 
 
 def _seconds_of(request: ApiRequest) -> float:

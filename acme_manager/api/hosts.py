@@ -17,12 +17,12 @@ from quart import Blueprint, Response, send_from_directory
 from werkzeug.exceptions import NotFound as NoFile
 
 from acme_manager.api.answers import TRANSFER, answer, answer_list, filled
-from acme_manager.api.auth import require_token, sends_token
+from acme_manager.api.auth import require_any_token, require_token, sends_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import on_leader
 from acme_manager.api.listing import OneCertificate
 from acme_manager.api.openapi import WRITE, File, Nothing, Text, describe
-from acme_manager.api.request import NO_ROOM, current_place, current_request, current_source, services
+from acme_manager.api.request import NO_ROOM, current_place, current_request, current_source, sender_of, services
 from acme_manager.build import how_to_add
 from acme_manager.domain.audit import difference
 from acme_manager.domain.certificate import Certificate, CertificateId
@@ -33,7 +33,7 @@ from acme_manager.domain.report import HostUse, Installed, Report, Served, check
 from acme_manager.domain.request import HostParams
 from acme_manager.domain.sighting import Findings
 from acme_manager.domain.times import from_milliseconds
-from acme_manager.domain.token import Scope
+from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import Busy, InvalidRequest, NotFound, RateLimited, Unavailable
 from acme_manager.services.access.tokens import facts_of
 from acme_manager.services.activity.host_reports import HOSTS, HostReport
@@ -120,7 +120,7 @@ async def take_report() -> Response:
     """Report which certificates a host has.
 
     Says what is installed on the host and what its services present. Replaces the host's previous report, as far as the
-    token sees its certificates. Any valid token is sufficient.
+    token sees its certificates. Any scope except `report` is sufficient.
 
     At most 1000 certificates and 512 KiB per host, 10,000 hosts per owner and 32 MiB in total are kept, until somebody
     dismisses the host in the UI. A host that has been silent for seven days counts no longer, and makes room for
@@ -140,9 +140,11 @@ async def take_findings() -> Response:
 
     Requires the scope `report`, which every other scope includes. What nobody sees for 30 days is forgotten, and what a
     public log has when it expires. At most 50,000 are kept for each owner.
+
+    A source belongs to the token that reports it: `complete` never removes what another valid token has reported.
     """
     caller = require_token(Scope.REPORT)
-    await services().sightings.take(caller.username, await read_body(Findings, strict=True))
+    await services().sightings.take(caller.username, await read_body(Findings, strict=True), reporter=caller.id)
     return Response(b"", 204)
 
 
@@ -194,7 +196,7 @@ async def wait_for_change() -> Response:
 
     `redeliver` is there if somebody has selected *Deliver again* within the last ten minutes.
     """
-    request, caller = current_request(), require_token()
+    request, caller = current_request(), require_any_token()
     seconds, known = _seconds(request.args.get("wait") or _WAIT), request.args.get("digest", "")
     among = dict.fromkeys(f"{caller.username}/{one}" for one in request.args.getlist("certificate") if one)
     began = trio.current_time()
@@ -202,7 +204,7 @@ async def wait_for_change() -> Response:
         await services().changes.wait(caller, known, seconds, among)
     finally:
         request.waited = trio.current_time() - began
-    access = require_token().read_access
+    access = require_any_token().read_access
     if not among:
         await services().changes.prepare(access)
     digest = services().changes.digest(access, among)
@@ -294,10 +296,24 @@ async def admit_host() -> Response:
         token, bearer = await codes.admit(invitation, params.host, present, by=current_place())
         before = {"token": present.id, **facts_of(present)} if present else None
         request.changed = difference(before, {"token": token.id, **facts_of(token)})
+        if bearer:
+            _audit_host_token(token, invitation)
     else:
         request.action = None
     names = [str(one) for one in certificate.identifiers]
     return answer(filled(HostCodeAnswer, certificate, names=names, certificate=entry_of(certificate), token=bearer))
+
+
+def _audit_host_token(token: Token, invitation: Invitation) -> None:
+    """Record a host's new token in the audit log as created by whoever created the install command."""
+    if not invitation.actor:  # an earlier release created the command
+        return
+    sender = sender_of(current_request(), services().cluster)
+    sender |= {"actor": invitation.actor, "purpose": invitation.actor_purpose}
+    detail = difference(None, facts_of(token))
+    services().audit.note(
+        action="token.create", object=token.id, owner=token.username, detail=detail, status=201, **sender
+    )
 
 
 async def find_invitation(id: str) -> Invitation:

@@ -12,6 +12,7 @@ from quart import request as proxy
 from quart_trio.wrappers import TrioRequest
 from werkzeug.local import LocalProxy
 
+from acme_manager.domain.audit import actor_name
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.throttle import address_in
 from acme_manager.domain.token import split_bearer
@@ -64,7 +65,7 @@ class ApiRequest(TrioRequest):
     @property
     def who(self) -> str:
         """Who sent it: all administrators with an API key are one `actor`."""
-        return f"{self.purpose} ({self.actor})" if self.purpose else self.actor
+        return actor_name(self.actor, self.purpose)
 
     def is_marked(self, extension: str) -> bool:
         """Return whether the listener has something to say about its connection."""

@@ -1,17 +1,24 @@
-"""`/api/v1/token`: administrators create, read, replace and revoke tokens; callers can read their own."""
+"""`/api/v1/token`: administrators create, read, replace, rotate and revoke tokens; callers can read their own."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.answers import answer, filled
-from acme_manager.api.auth import Handler, bearer_of, for_administrators, require_api_key, require_token, sends_token
-from acme_manager.api.bodies import read_body
+from acme_manager.api.auth import (
+    Handler,
+    bearer_of,
+    for_administrators,
+    require_any_token,
+    require_api_key,
+    sends_token,
+)
+from acme_manager.api.bodies import read_body, sent_fields
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
 from acme_manager.api.request import current_request, sender_of, services
@@ -39,6 +46,7 @@ class _TokenFacts(msgspec.Struct, frozen=True, kw_only=True):
     limits_reading: bool = False
     purpose: str = ""
     renewable_until: str = ""
+    created_by: str = ""
     lookalikes: list[str] = []
 
 
@@ -47,7 +55,8 @@ class TokenAnswer(_TokenFacts, frozen=True, kw_only=True):
 
     `domains` and `issuers` limit which certificates the token can change, with `limits_reading` also which it sees. One
     with `certificates`, as hosts get it, reaches exactly these. Its holder can renew it until `renewable_until`.
-    `lookalikes` are other owners whose names differ only by blanks, case or Unicode's spelling.
+    `lookalikes` are other owners whose names differ only by blanks, case or Unicode's spelling. `created_by` is who
+    obtained the secret: by creating, replacing or rotating the token, or by creating a host's install command.
     """
 
     tokenHash: str = ""  # noqa: N815 the JSON field's name
@@ -65,6 +74,12 @@ class ListedToken(_TokenFacts, frozen=True, kw_only=True):
 
 
 TokenListAnswer = list[ListedToken]
+
+
+class TokenListQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """Which tokens to list."""
+
+    created_by: Annotated[str, msgspec.Meta(description="Only tokens whose creator contains this text")] = ""
 
 
 class NewTokenAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -110,7 +125,7 @@ async def create_token() -> Response:
 
     `token` in the response is the value to send after `Authorization: Bearer`. You can't retrieve it again.
     """
-    token, bearer = await services().tokens.create(await read_body(TokenParams))
+    token, bearer = await services().tokens.create(await read_body(TokenParams), by=current_request().who)
     note_token(token)
     return _tagged(answer(_with_bearer(token, bearer), 201), token)
 
@@ -122,7 +137,9 @@ async def create_token() -> Response:
 async def replace_token() -> Response:
     """Replace a token.
 
-    Replaces everything about the token `id`, including its secret, unless `keep_secret` is set: then `token` is empty.
+    Changes the token `id` and gives it a new secret, unless `keep_secret` is set: then `token` is empty. Omitted fields
+    keep their values, and without `duration` the expiry date stays. To remove a restriction, send it empty.
+
     With `If-Match`, nothing is done unless the token still has that `ETag`. Of two requests at the same time, one gets
     409. If storage does not confirm the new secret, the old one stays valid; 503 `outcome-unknown` says that even this
     is not certain, and the same request settles it.
@@ -130,17 +147,40 @@ async def replace_token() -> Response:
     params = await read_body(TokenParams)
     current_request().audited = params.id
     old = services().tokens.get(params.id)
-    token, bearer = await services().tokens.replace(params, known=_known(params.id))
+    token, bearer = await services().tokens.replace(
+        params, sent=await sent_fields(), known=_known(params.id), by=current_request().who
+    )
     note_token(token, old)
     return _tagged(answer(_with_bearer(token, bearer)), token)
 
 
+@routes.post("/<token_id>/rotate")
+@on_leader("token.rotate")
+@for_administrators({200: NewTokenAnswer}, problems=(401, 403, 404, 409, 412, 500, 503, 504))
+async def rotate_token(token_id: str) -> Response:
+    """Rotate the secret of a token.
+
+    `token` in the response is the new value to send; the old one stops working at once. Scopes, restrictions, purpose,
+    rate limits and the expiry date stay the same. An expired token gets 409. `If-Match` is as for PUT.
+    """
+    request = current_request()
+    request.audited = token_id
+    token, bearer = await services().tokens.rotate(token_id, known=_known(token_id), by=request.who)
+    return _tagged(answer(_with_bearer(token, bearer)), token)
+
+
 @routes.get("")
-@for_administrators({200: TokenListAnswer}, problems=(401, 503))
+@for_administrators({200: TokenListAnswer}, query=TokenListQuery, problems=(401, 503))
 async def list_tokens() -> Response:
     """List all tokens, without their hashes."""
     lookalikes = services().owners.lookalikes()
-    return answer([{"id": one.id} | without_hash(one) | _alike(one, lookalikes) for one in services().tokens.list()])
+    tokens = created_by(services().tokens.list(), current_request().args.get("created_by", ""))
+    return answer([{"id": token.id} | without_hash(token) | _alike(token, lookalikes) for token in tokens])
+
+
+def created_by(tokens: Iterable[Token], name: str) -> list[Token]:
+    """Return the tokens whose creator contains `name`, ignoring case; all tokens if `name` is empty."""
+    return [token for token in tokens if name.strip().casefold() in token.creator.casefold()]
 
 
 @routes.get("/self")
@@ -150,7 +190,7 @@ async def read_own_token() -> Response:
 
     No scope is required.
     """
-    return answer(_shown(require_token())) if sends_token() else await read_token("self")
+    return answer(_shown(require_any_token())) if sends_token() else await read_token("self")
 
 
 @routes.post("/self/renew")
@@ -165,7 +205,7 @@ async def renew_token() -> Response:
     have the header `Token-Renewal: due` when it is time. No scope is required.
     """
     request = current_request()
-    require_token()
+    require_any_token()
     sent = bearer_of(request.headers["Authorization"])
     token, bearer = await services().tokens.renew(sent)
     if bearer == sent:
@@ -268,13 +308,15 @@ def _with_bearer(token: Token, bearer: str) -> NewTokenAnswer:
 def _shown(token: Token) -> dict[str, Any]:
     """Return a token's record without what its next secrets follow from."""
     record = token_to_json(token)
+    if token.creator:
+        record["created_by"] = token.creator
     renewal = record.pop("renewal", {})
     return record | ({"renewable_until": renewal["until"]} if renewal.get("until") else {})
 
 
 def without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
-    """Return a token's record without its hash; for the public also without its purpose, which may name somebody."""
-    hidden = {"tokenHash", "purpose"} if public else {"tokenHash"}
+    """Return a token's record without its hash; for the public also without the fields that name people."""
+    hidden = {"tokenHash", "purpose", "created_by"} if public else {"tokenHash"}
     return {name: value for name, value in _shown(token).items() if name not in hidden}
 
 

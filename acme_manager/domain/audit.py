@@ -33,6 +33,11 @@ def safe_text(text: object) -> str:
     return shortened(found, LONGEST)
 
 
+def actor_name(actor: str, purpose: str) -> str:
+    """Return an actor together with the purpose of its token or API key, such as `Anna (API key)`."""
+    return f"{purpose} ({actor})" if purpose else actor
+
+
 def difference(before: Mapping[str, Any] | None, now: Mapping[str, Any]) -> str:
     """Return in words how fields differ, which are texts or unordered lists: `labels: +cost=42; issuer: a → b`.
 
@@ -254,6 +259,7 @@ EVENTS: Mapping[str, AuditEvent] = {
     "key.removed": AuditEvent("Removed a pasted private key", _CERTIFICATE, "where it was"),
     "token.create": AuditEvent("Created a token", _TOKEN, "its owner, purpose and rights"),
     "token.replace": AuditEvent("Replaced a token", _TOKEN, "what has changed"),
+    "token.rotate": AuditEvent("Rotated the secret of a token", _TOKEN),
     "token.limit": AuditEvent("Restricted what a token sees", _TOKEN),
     "token.renew": AuditEvent("Renewed its token", _TOKEN, "until when it is valid"),
     "token.allow_renewal": AuditEvent("Changed for how long a token can be renewed", _TOKEN, "what has changed"),

@@ -40,6 +40,7 @@ ever.
 | 16 | tokens can have the scope `report`, and what they tell is in storage; older nodes can't read such tokens |
 | 16 | a revocation for an ACME client is noted in storage before the CA is asked; older leaders ignore that |
 | 16 | certificates can be found by their SHA-256 fingerprint (`leaf_sha256`); older leaders drop it with each change |
+| 17 | tokens record who created them (`created_by`); older leaders would drop that when a token is renewed |
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ ANY_CSR = 13
 TEAMS = 14
 CALM_OPERATIONS = 15
 SIGHTINGS = 16
-NEWEST = 16
+TOKEN_CREATORS = 17
+NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of our records that are no certificates: the Go original's clean-up reads each as one, which needs it."""

@@ -51,8 +51,10 @@ class TokenParams:
     as long as `renewable_for` says, each time for the `duration` (POST `/api/v1/token/self/renew`). `domains` and
     `issuers` have patterns: the token reaches only certificates whose issuer and all of whose names they cover.
     `rate_limit_window` and `rate_limit_max_requests` override `common.rate_limit_*`. `purpose` tells people what the
-    token is for, and is shown with everything that it does. `id` is for PUT, which with `keep_secret`
-    leaves the secret, the owner and the end as they are.
+    token is for, and is shown with everything that it does. `id` is for PUT.
+
+    PUT keeps the current value of every field that is omitted or `null`. To remove a restriction, send it empty: `""`,
+    `[]` or `0`. With `keep_secret`, PUT leaves the secret, the owner and the expiry date unchanged.
     """
 
     id: str = ""  # PUT only

@@ -27,7 +27,8 @@ from acme_manager.errors import InvalidRequest
 DAY = 86400  # seconds
 AGENT = "agent on {}"  # what a host's agent is called, as a source
 _FADES = 30 * DAY
-_REPEATED = frozenset({"owner", "by", "issuer", "encryption", "program", "place"})
+WEB_UI = "web UI"  # the reporter of files that people upload
+_REPEATED = frozenset({"owner", "by", "reporter", "issuer", "encryption", "program", "place"})
 
 
 @attrs.frozen(kw_only=True)
@@ -74,12 +75,17 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     place: str = ""
     file: str = ""
     program: str = ""
+    reporter: str = ""  # the ID of the token that reported it, or WEB_UI; empty: an earlier release stored it
+
+    @property
+    def location(self) -> str:
+        """The place and file where the certificate was seen. A source has one sighting per location."""
+        return f"{self.place} {self.file}" if self.place else f"{self.certificate} {self.file}"
 
     @property
     def key(self) -> str:
-        """What tells it from others: its owner, its source, and the place."""
-        where = f"{self.place} {self.file}" if self.place else f"{self.certificate} {self.file}"
-        return f"{source_of(self.owner, self.by)}/{short(where)}"
+        """The key in the shared map, made of the owner, the source, the reporter and the location."""
+        return f"{source_of(self.owner, self.by)}/{short(self.reporter + self.location)}"
 
     @property
     def logged(self) -> bool:
@@ -134,7 +140,7 @@ def findings_in(content: bytes, now: datetime, file: str = "") -> Findings:
     return Findings(by="nmap" if scan else "files", found=tuple(found))
 
 
-def read_findings(told: Findings, owner: str, now: int) -> Mapping[str, Sighting]:
+def read_findings(told: Findings, owner: str, now: int, reporter: str = "") -> Mapping[str, Sighting]:
     """Return what was told by key, without what is over already. Raises InvalidRequest."""
     if not told.by:
         raise InvalidRequest("missing 'by': say what has seen the certificates", "by")
@@ -153,6 +159,7 @@ def read_findings(told: Findings, owner: str, now: int) -> Mapping[str, Sighting
             place=one.place,
             file=one.file,
             program=one.program,
+            reporter=reporter,
         )
         if not sighting.is_over(now):
             found[sighting.key] = sighting

@@ -84,6 +84,9 @@ class Token:
     `certificates` are the keys of those that a host's token was made for: it reaches them whatever they are changed to,
     and no others. Earlier releases go by the names and issuers that they had, and drop the keys from what they write;
     services/access/host_codes.py finds them again.
+
+    `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
+    creating the install command that a host enrolled with.
     """
 
     id: str
@@ -102,6 +105,18 @@ class Token:
     purpose: str = ""  # what it is for, in people's words: `Anna, laptop`
     renewal: Renewal | None = None
     certificates: tuple[str, ...] = ()
+    created_by: str = ""
+
+    @property
+    def creator(self) -> str:
+        """Who obtained the secret; empty if unknown. Older records name only team members, in the purpose."""
+        member = maker_of(self)
+        return self.created_by or (f"oidc {member}" if member else "")
+
+    @property
+    def is_report_only(self) -> bool:
+        """Whether the token may only submit discovered certificates."""
+        return set(self.scope) == {Scope.REPORT}
 
     @property
     def hashes(self) -> Iterator[str]:
@@ -124,19 +139,21 @@ class Token:
     @property
     def read_access(self) -> Access:
         """The certificates that it can see."""
-        if self.scope == (Scope.REPORT,):
+        if self.is_report_only:
             return Access(self.username, keys=("",))
         return self.write_access if self.limits_reading else Access(self.username, own=self.write_access.own)
 
     @property
     def sees_more(self) -> bool:
         """Whether it sees certificates that it can't change."""
-        return self.read_access != self.write_access
+        return not self.is_report_only and self.read_access != self.write_access
 
 
-def made_by(name: str) -> str:
-    """Return how the purpose of a token ends that this member of a team has made."""
-    return f"{_MADE_BY}{name}"
+def with_maker(purpose: str, member: str) -> str:
+    """Return a purpose that ends with the team member who obtained the secret, instead of any earlier member."""
+    text = purpose.partition(_MADE_BY)[0].strip().removesuffix(",")
+    suffix = f"{_MADE_BY}{member}"
+    return f"{text}, {suffix}" if text else suffix
 
 
 def maker_of(token: Token) -> str:
@@ -226,12 +243,12 @@ def beginning_of(token: Token, end: datetime) -> datetime:
     """Return when the newest secret of a token that ends then was made.
 
     Up to version 10 of records (domain/formats.py), storage does not have that: it follows from the duration.
+    A rotated secret keeps the expiry date, so its validity counts from the start of the secret that it replaced.
     """
-    if token.updated_at:
-        return from_milliseconds(token.updated_at)
+    candidates = [from_milliseconds(token.updated_at)] if token.updated_at else []
     with suppress(ValueError, OverflowError):
-        return end - lifetime_of(token)
-    return datetime.min.replace(tzinfo=UTC)
+        candidates.append(end - lifetime_of(token))
+    return min(candidates, default=datetime.min.replace(tzinfo=UTC))
 
 
 def lifetime_of(token: Token) -> timedelta:
@@ -291,6 +308,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
     else:
         renewal = None
     plain: dict[str, Any] = {name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose")}
+    plain["created_by"] = str(record.get("created_by") or "")
     plain |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
     plain |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
     return Token(
@@ -312,6 +330,24 @@ def allowed(token: Token, until: datetime | None) -> Token:
         return attrs.evolve(token, renewal=attrs.evolve(renewal, until="") if renewal and renewal.hash else None)
     renewal = renewal or Renewal(until="", key=make_secret())
     return attrs.evolve(token, renewal=attrs.evolve(renewal, until=format_time(until)))
+
+
+def with_validity_of(token: Token, old: Token) -> Token:
+    """Return a token that expires when the old one does, and can be renewed for as long.
+
+    The renewal key is new, so that no secret of the old token stays valid or leads to a valid one.
+    """
+    until = old.renewal.until if old.renewal else ""
+    renewal = Renewal(until=until, key=make_secret()) if until else None
+    return attrs.evolve(token, expires=old.expires, renewal=renewal)
+
+
+def last_valid_time(token: Token) -> datetime:
+    """Return when a token expires at the latest, if its holder renews it as often as allowed."""
+    expires = end_of(token.expires)
+    if token.renewal is None or not token.renewal.until:
+        return expires
+    return max(expires, end_of(token.renewal.until))
 
 
 def is_due(token: Token, secret: str, at: datetime) -> bool:

@@ -40,6 +40,16 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.record.get("node", "")
 
     @property
+    def actor(self) -> str:
+        """Who created a host's invitation, as in the audit log; empty if an earlier release stored it."""
+        return self.record.get("actor", "")
+
+    @property
+    def actor_purpose(self) -> str:
+        """The purpose of the API key that created a host's invitation, if any."""
+        return self.record.get("actor_purpose", "")
+
+    @property
     def sealed(self) -> str:
         """What it has for its node. Raises Conflict if it was used."""
         if "sealed" not in self.record:
@@ -57,7 +67,9 @@ class Invitations:
     wrong: Throttle = attrs.field(factory=Throttle)  # who asks for invitations that don't exist
     missing: ExpiringCache[bool] = attrs.field(factory=lambda: ExpiringCache(_AGAIN, _MOST))  # by ID
 
-    async def leave(self, id: str, sealed: str, *, node: str = "") -> datetime:
+    async def leave(
+        self, id: str, sealed: str, *, node: str = "", actor: str = "", actor_purpose: str = ""
+    ) -> datetime:
         """Store an invitation for a node's address, and return when it expires. Removes those that have expired."""
         for key in await self.storage.list(keys.INVITATION.at(self.prefix)):
             record = (await self.storage.get(key)).value
@@ -65,6 +77,8 @@ class Invitations:
                 await self.storage.purge(key)
         expires = self.clock.now() + LIFETIME
         record = {"owner": RECORD_OWNER, "expires": rfc3339(expires), "sealed": sealed, "node": node}
+        if actor:
+            record |= {"actor": actor, "actor_purpose": actor_purpose}
         await self.storage.put(keys.INVITATION.at(self.prefix, id), record, expected=0)
         return expires
 

@@ -16,7 +16,7 @@ from acme_manager.domain.installation import entry_lines, entry_of
 from acme_manager.domain.keys import key_type_for
 from acme_manager.domain.names import searchable
 from acme_manager.domain.searching import fits, words_in
-from acme_manager.domain.sighting import Verdict, findings_in
+from acme_manager.domain.sighting import WEB_UI, Verdict, findings_in
 from acme_manager.domain.titles import address
 from acme_manager.domain.token import Scope
 from acme_manager.services.sightings.sightings import SeenCertificate
@@ -128,5 +128,6 @@ async def add_page(viewer: Viewer, form: Form, error: BaseException | None) -> R
 async def add(viewer: Viewer, form: Form) -> Response:
     """Take what people have in files."""
     viewer.require(Scope.REPORT, viewer.owner, "")
-    await services().sightings.take(viewer.owner, findings_in(form["text"].encode(), services().clock.now()))
+    found = findings_in(form["text"].encode(), services().clock.now())
+    await services().sightings.take(viewer.owner, found, reporter=WEB_UI)
     return go_to("findings", said="found")

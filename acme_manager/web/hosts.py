@@ -215,7 +215,7 @@ async def make_line() -> Response:
     form.refuse_private_keys()
     certificate = _find(viewer, form.sent.get("certificate", ""))
     current_request().audited = certificate.key
-    code, expires = await services().host_codes.make(certificate)
+    code, expires = await services().host_codes.make(certificate, actor=viewer.actor, actor_purpose=viewer.purpose)
     url, pin = _way()
     options = f"-fsSk --pinnedpubkey {quote(pin)}" if pin else "-fsS"
     line = f"curl {options} {quote(f'{url}/install/{code.text}')}{_SHELL}"

@@ -1,4 +1,4 @@
-"""`/ui/tokens`: API tokens. Administrators, and teams for themselves, create, replace and revoke them.
+"""`/ui/tokens`: API tokens. Administrators, and teams for themselves, create, replace, rotate and revoke them.
 
 A new secret is shown once.
 """
@@ -12,16 +12,17 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, services
-from acme_manager.api.tokens import note_revoked, note_token, without_hash
+from acme_manager.api.tokens import created_by, note_revoked, note_token, without_hash
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import Access, Certificate, CertificateId
 from acme_manager.domain.names import searchable
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.searching import Words, fits, words_in
 from acme_manager.domain.titles import title_of
-from acme_manager.domain.token import NEVER, Scope, Token, end_of, made_by
+from acme_manager.domain.token import NEVER, Scope, Token, end_of, last_valid_time, lifetime_of, with_maker
 from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.services.access.host_codes import RENEWABLE_FOR, host_of
+from acme_manager.services.access.token_updates import ALL_FIELDS, params_of
 from acme_manager.services.access.tokens import mark, state
 from acme_manager.web.certificate_changes import existing
 from acme_manager.web.forms import Form, form_page, submitted
@@ -34,6 +35,7 @@ routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
 _SOON = 14 * 86400.0  # seconds; tokens that expire sooner are marked
 _MORE, _SHORT = "1y", timedelta(days=180)  # what one click adds, once less than this is left
+_RATE_FIELDS = frozenset({"rate_limit_window", "rate_limit_max_requests"})  # only administrators set them
 
 
 @routes.get("/tokens")
@@ -42,9 +44,11 @@ async def tokens() -> Response:
     viewer, args = await find_viewer(), current_request().args
     if not viewer.sees_all:
         viewer.require_manager(viewer.owner)
-    words, told = words_in(args.get("q", "")), viewer.oversees or viewer.leads
-    visible = (one for one in services().tokens.list() if viewer.sees(one.username))
-    found = [one for one in visible if _fits(one, words, one.purpose if told else "")]
+    words = words_in(args.get("q", ""))
+    sees_people = viewer.oversees or viewer.leads
+    creator = args.get("created_by", "") if sees_people else ""
+    visible = [token for token in services().tokens.list() if viewer.sees(token.username)]
+    found = [token for token in created_by(visible, creator) if _fits(token, words, sees_people=sees_people)]
     found.sort(key=lambda one: (one.username, one.id))
     now = services().clock.now()
     renewable = services().tokens.keep(formats.RENEWED_TOKENS)
@@ -56,6 +60,9 @@ async def tokens() -> Response:
         data,
         lookalikes=services().owners.lookalikes(),
         hosts=hosts,
+        sees_people=sees_people,
+        creator=creator,
+        creators=sorted({token.creator for token in visible if token.creator}) if sees_people else (),
         **part_of(found, lambda one: (one, *_state(one, now), renewable and _needs_more(one, now))),
     )
 
@@ -88,7 +95,7 @@ async def create_page(viewer: Viewer, form: Form, error: BaseException | None) -
 async def create(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_manager(viewer.owner)
-    token, bearer = await services().tokens.create(_allowed(viewer, _params(viewer, form)))
+    token, bearer = await services().tokens.create(_allowed(viewer, _params(viewer, form)), by=current_request().who)
     note_token(token)
     return await _show_secret(
         viewer, token, bearer, existing(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
@@ -102,20 +109,60 @@ async def replace_page(viewer: Viewer, form: Form, error: BaseException | None) 
     if error or "scope" in form.fields:
         seen = "" if error else form["known"]
         return await _form_page(viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], known=seen)
-    known = {field.name for field in attrs.fields(TokenParams)}
-    params = TokenParams(**{name: value for name, value in attrs.asdict(token).items() if name in known})
-    if token.renewal and token.renewal.until:
-        params = attrs.evolve(params, renewable_for=RENEWABLE_FOR)
-    return await _form_page(viewer, params)
+    return await _form_page(viewer, attrs.evolve(params_of(token), renewable_for=_remaining_renewal(token)))
+
+
+def _remaining_renewal(token: Token) -> str:
+    """Return for how many more days a token can be renewed; empty if a new secret would last as long anyway."""
+    if token.renewal is None or not token.renewal.until:
+        return ""
+    days = (last_valid_time(token) - services().clock.now()).days
+    return f"{days}d" if timedelta(days=days) > lifetime_of(token) else ""
 
 
 @replace_page.submitted("token.replace")
 async def replace(viewer: Viewer, form: Form) -> Response:
     """Change a token's rights, and give it a new secret unless it keeps that."""
     old = _managed(viewer, form)
-    token, bearer = await services().tokens.replace(_allowed(viewer, _params(viewer, form)), known=form["known"])
+    sent = {*form.fields, "scope"} & ALL_FIELDS  # a browser sends nothing for boxes that are not ticked
+    if not viewer.admin:
+        sent = (sent | {"purpose"}) - _RATE_FIELDS
+    params = _allowed(viewer, _params(viewer, form))
+    token, bearer = await services().tokens.replace(params, sent=sent, known=form["known"], by=current_request().who)
     note_token(token, old)
     return await _show_secret(viewer, token, bearer) if bearer else go_to("tokens", said="token-changed")
+
+
+@form_page(routes, "token-rotate")
+async def rotate_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before a token gets a new secret."""
+    token = _managed(viewer, form)
+    return await page(
+        "token_rotate.html", viewer, token=token, known=state(token), hosts=_hosts_using(token), failure=error
+    )
+
+
+@rotate_page.submitted("token.rotate")
+async def rotate(viewer: Viewer, form: Form) -> Response:
+    """Give a token a new secret with the same rights and expiry date, and show the secret once."""
+    old = _managed(viewer, form)
+    purpose = old.purpose
+    if not viewer.admin:
+        if old.expires == NEVER:
+            raise InvalidRequest(
+                "team members can't obtain a token that never expires: use Replace, and set 'Valid for'"
+            )
+        if not (host_of(old) and old.scope == (Scope.READ,)):  # a host is found by the purpose of its token
+            purpose = with_maker(purpose, viewer.name)
+    token, bearer = await services().tokens.rotate(
+        old.id, known=form["known"], by=current_request().who, purpose=purpose
+    )
+    return await _show_secret(viewer, token, bearer)
+
+
+def _hosts_using(token: Token) -> list[str]:
+    """Return the names of the hosts whose last report was sent with a token."""
+    return sorted(host.report.host for host in services().reports.all().values() if token.id in host.senders)
 
 
 @submitted(routes, "token-limit", "token.limit")
@@ -139,8 +186,7 @@ async def revoke_page(viewer: Viewer, form: Form, error: BaseException | None) -
     token = _managed(viewer, form)
     if error is None and host_of(token):
         return go_to("host-remove", id=token.id)
-    known, reports = mark(token), services().reports.all().values()
-    hosts = sorted(one.report.host for one in reports if token.id in one.senders)
+    known, hosts = mark(token), _hosts_using(token)
     accounts = services().tokens.accounts(token.id)
     orphans = [
         title_of(one) for one in services().certificates.list(Access(token.username)) if one.acme_account in accounts
@@ -176,8 +222,9 @@ def _allowed(viewer: Viewer, params: TokenParams) -> TokenParams:
         return params
     if not params.duration:
         raise InvalidRequest("a token that a team makes has to end: say how long it is valid, such as 90d", "duration")
-    said, by = params.purpose.strip(), made_by(viewer.name)
-    return params if said.endswith(by) else attrs.evolve(params, purpose=f"{said}, {by}" if said else by)
+    if params.rate_limit_window or params.rate_limit_max_requests:
+        raise InvalidRequest("only administrators can set the rate limit of a token", "rate_limit_max_requests")
+    return attrs.evolve(params, purpose=with_maker(params.purpose, viewer.name))
 
 
 def _params(viewer: Viewer, form: Form) -> TokenParams:
@@ -237,8 +284,9 @@ async def _show_secret(viewer: Viewer, token: Token, bearer: str, certificate: C
     )
 
 
-def _fits(token: Token, words: Words, purpose: str) -> bool:
-    text = searchable(" ".join((token.id, token.username, purpose, *token.scope, *token.domains, *token.issuers)))
+def _fits(token: Token, words: Words, *, sees_people: bool) -> bool:
+    people = (token.purpose, token.creator) if sees_people else ()
+    text = searchable(" ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers)))
     return fits(words, text)
 
 

@@ -8,7 +8,7 @@ from typing import cast
 import attrs
 from quart import g
 
-from acme_manager.api.auth import bearer_of, check_api_key, sends_token
+from acme_manager.api.auth import bearer_of, check_api_key, refuse_report_only, sends_token
 from acme_manager.api.request import current_request, services
 from acme_manager.domain.certificate import EVERYTHING, NOBODY, Access, CertificateId
 from acme_manager.domain.session import Proof, Session
@@ -158,6 +158,7 @@ async def _find() -> Viewer:
         return Viewer(name="administrator", admin=not known.read_only, auditor=known.read_only, purpose=known.purpose)
     if sends_token():
         token = tokens.authenticate(bearer_of(request.headers["Authorization"]))
+        refuse_report_only(token)
         return Viewer(name=token.username, owner=token.username, scope=token.scope, token=token, purpose=token.purpose)
     if COOKIE in request.cookies:
         session = await services().sessions.open(request.cookies[COOKIE])

@@ -73,6 +73,7 @@ def of_administrator(furniture: Furniture) -> dict[str, str]:
         "host-remove": f"host-remove?{urlencode({'id': furniture.machine_id})}",
         "token-create": "token-create",
         "token-replace": f"token-replace?{token}",
+        "token-rotate": f"token-rotate?{token}",
         "token-revoke": f"token-revoke?{token}",
         "tokens": "tokens",
         "no token": "tokens?q=nobody",

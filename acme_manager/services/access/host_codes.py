@@ -18,6 +18,7 @@ import structlog
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
+from acme_manager.domain.audit import actor_name
 from acme_manager.domain.certificate import OWNER, Access, Certificate, certificate_from_json, compared_name
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.request import TokenParams
@@ -57,12 +58,18 @@ class HostCodes:
     tokens: Tokens
     state: State
 
-    async def make(self, certificate: Certificate) -> tuple[InvitationCode, datetime]:
-        """Return a new code, and when it expires. Raises InvalidRequest, and what storage does."""
+    async def make(
+        self, certificate: Certificate, *, actor: str = "", actor_purpose: str = ""
+    ) -> tuple[InvitationCode, datetime]:
+        """Return a new code, and when it expires. Raises InvalidRequest, and what storage does.
+
+        `actor` and `actor_purpose` are as in the audit log, and become the creator of the host's token.
+        """
         if not _may_move(certificate):
             raise InvalidRequest("this certificate's private key is on its host: no other one can use it")
         code = InvitationCode.new()
-        return code, await self.invitations.leave(code.host_id, certificate.key)
+        expires = await self.invitations.leave(code.host_id, certificate.key, actor=actor, actor_purpose=actor_purpose)
+        return code, expires
 
     def offered(self, access: Access, most: int) -> list[Certificate]:
         """Return the certificates that hosts can get, at most so many of those in reach."""
@@ -101,6 +108,7 @@ class HostCodes:
                     renewable_for=RENEWABLE_FOR if self.tokens.keep(formats.RENEWED_TOKENS) else "",
                 ),
                 (certificate.key,),
+                by=actor_name(invitation.actor, invitation.actor_purpose),
             )
             try:
                 await self.invitations.take(invitation, by)  # last, so that the code can be used again after a failure

@@ -107,6 +107,8 @@ class Sessions:
     def with_token(self, bearer: str) -> Session:
         """Log in an owner. Raises NotAuthenticated, StorageUnavailable."""
         token = self._tokens.authenticate(bearer)
+        if token.is_report_only:
+            raise NotAuthenticated("a token with only the scope 'report' can't log in: use one with the scope 'read'")
         rights = LoginRights(owner=token.username, scope=token.scope)
         return self._new(Proof.TOKEN, token.token_hash, token.username, rights, token)
 
@@ -216,7 +218,7 @@ class Sessions:
                 return None if self._is_locked(session.name) else self._oidc_ground()
             case Proof.TOKEN:
                 token = self.token_of(session)
-                if token is None:
+                if token is None or token.is_report_only:
                     self._state.require_loaded()  # otherwise it has been revoked
                 if token is None or (token.username, token.scope) != (session.owner, session.scope):
                     return None

@@ -28,6 +28,7 @@ from acme_manager.domain.request import TokenParams
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.times import milliseconds, parse_go_duration, parse_prometheus_duration
 from acme_manager.domain.token import (
+    NEVER,
     Scope,
     Token,
     allowed,
@@ -43,10 +44,12 @@ from acme_manager.domain.token import (
     renewed,
     split_bearer,
     token_from_json,
+    with_validity_of,
 )
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.ports import Cluster
 from acme_manager.services.access.owners import Owners
+from acme_manager.services.access.token_updates import ALL_FIELDS, with_current_values
 from acme_manager.services.access.token_writer import TokenWriter, places_of
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.base import Base
@@ -75,30 +78,71 @@ class Tokens:
         # Storage has no conditional deletion, so operations on the same token take turns.
         self._turns = KeyedLocks()
 
-    async def create(self, params: TokenParams, certificates: tuple[str, ...] = ()) -> tuple[Token, str]:
+    async def create(
+        self, params: TokenParams, certificates: tuple[str, ...] = (), *, by: str = ""
+    ) -> tuple[Token, str]:
         """Create a token; return it and its bearer value, which can't be retrieved again.
 
-        With keys of `certificates`, it reaches exactly these.
+        With keys of `certificates`, it reaches exactly these. `by` is recorded as its creator.
 
         Raises InvalidRequest, Conflict if it is too early for a purpose, and what TokenWriter.write raises.
         """
         self._state.require_loaded()
         token_id = str(uuid.uuid4())
         async with self._turns.hold(token_id):
-            return await self._write(token_id, params, None, certificates)
+            return await self._write(token_id, params, None, certificates, by=by)
 
-    async def replace(self, params: TokenParams, *, known: str = "") -> tuple[Token, str]:
-        """Give a token new rights and a new secret, which is empty if it keeps that.
+    async def replace(
+        self, params: TokenParams, *, sent: Collection[str] = ALL_FIELDS, known: str = "", by: str = ""
+    ) -> tuple[Token, str]:
+        """Give a token new rights and a new secret; return it and its bearer value, which is empty with `keep_secret`.
 
+        Fields of `params` that were not `sent` keep their current values. Without `duration`, so does the expiry date.
         `known` is the `mark` of the token that the caller has seen, or its `state`.
 
-        Raises TokenNotFound, InvalidRequest, Conflict if somebody else has replaced it meanwhile, and what
-        TokenWriter.write raises.
+        Raises TokenNotFound, InvalidRequest, Conflict if the token has been changed meanwhile or would stay expired,
+        and what TokenWriter.write raises.
         """
         known = known or mark(self.get(params.id))
         async with self._turns.hold(params.id):
             old = self._seen(params.id, known)
-            return await self._write(old.id, params, old)
+            return await self._write(old.id, with_current_values(params, sent, old), old, sent=sent, by=by)
+
+    async def rotate(self, token_id: str, *, known: str = "", by: str = "", purpose: str = "") -> tuple[Token, str]:
+        """Give a token a new secret; return it and its bearer value. Its rights and its expiry date stay the same.
+
+        `known` and `by` are as for `replace`. A `purpose` replaces the current one.
+
+        Raises TokenNotFound, Conflict if the token has expired or been changed meanwhile, and what TokenWriter.write
+        raises.
+        """
+        known = known or mark(self.get(token_id))
+        async with self._turns.hold(token_id):
+            self._seen(token_id, known)
+            old, _ = await self._stored(token_id)
+            self._require_unexpired(old)
+            secret = make_secret()
+            token = attrs.evolve(
+                with_validity_of(old, old),
+                token_hash=hash_secret(secret),
+                updated_at=milliseconds(self._clock.now()),
+                created_by=self._creator(by),
+                purpose=purpose or old.purpose,
+            )
+            await self._writer.write(token, old)
+            return token, bearer_value(token_id, secret)
+
+    def _require_unexpired(self, token: Token) -> None:
+        """Raise Conflict if a new secret with the token's expiry date would be useless."""
+        if has_expired(token, self._clock.now()):
+            raise Conflict(
+                f"token '{token.id}' has expired, and a new secret would keep that expiry date. Replace the token with "
+                "a new 'duration': PUT /api/v1/token, or Replace on the page Tokens"
+            )
+
+    def _creator(self, name: str) -> str:
+        """Return the value for `created_by`: empty until every node keeps that field."""
+        return name if self.keep(formats.TOKEN_CREATORS) else ""
 
     async def limit_reading(self, token_id: str) -> None:
         """Let a token see only certificates that it can change. Raises TokenNotFound, StorageUnavailable."""
@@ -313,7 +357,14 @@ class Tokens:
             raise InvalidRequest(f"invalid '{where}' parameter: {told}", where)
 
     async def _write(
-        self, token_id: str, params: TokenParams, old: Token | None, certificates: tuple[str, ...] = ()
+        self,
+        token_id: str,
+        params: TokenParams,
+        old: Token | None,
+        certificates: tuple[str, ...] = (),
+        *,
+        sent: Collection[str] = ALL_FIELDS,
+        by: str,
     ) -> tuple[Token, str]:
         params = attrs.evolve(
             params,
@@ -347,6 +398,7 @@ class Tokens:
             issuers=params.issuers,
             purpose=params.purpose,
             certificates=certificates,
+            created_by=self._creator(by),
         )
         if token.write_access.limited:  # an old agent would take hidden certificates for deleted ones
             limits = old is None or old.limits_reading or not old.write_access.limited
@@ -356,8 +408,13 @@ class Tokens:
             token = attrs.evolve(token, **{name: getattr(stored, name) for name in _OF_SECRET})
             await self._writer.change(token, version)
             return token, ""
-        if terms.renewable is not None:
-            token = allowed(token, at + terms.renewable)
+        if old is not None and "duration" not in sent:
+            self._require_unexpired(old)
+            token = with_validity_of(token, old)
+        elif old is not None and token.expires != NEVER:
+            token = attrs.evolve(with_validity_of(token, old), expires=token.expires)
+        if "renewable_for" in sent:
+            token = allowed(token, None if terms.renewable is None else at + terms.renewable)
         await self._writer.write(token, old)
         return token, bearer_value(token_id, secret)
 
@@ -403,7 +460,7 @@ def _joined(known: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*known, *more)))
 
 
-_OF_SECRET = ("token_hash", "username", "expires", "duration", "updated_at", "renewal")  # stay with it
+_OF_SECRET = ("token_hash", "username", "expires", "duration", "updated_at", "renewal", "created_by")  # stay with it
 _PURPOSE = 100  # characters
 
 

@@ -26,6 +26,7 @@ from acme_manager.domain.patterns import Patterns
 from acme_manager.domain.sighting import (
     AGENT,
     DAY,
+    WEB_UI,
     Findings,
     Left,
     Sighting,
@@ -136,17 +137,22 @@ class Sightings:
         if old is None or new.certificate != old.certificate:
             self._places[new.certificate] = (*self._places.get(new.certificate, ()), key)
 
-    async def take(self, owner: str, told: Findings) -> None:
+    async def take(self, owner: str, told: Findings, *, reporter: str = "") -> None:
         """As the leader, note what a source of an owner has seen. Raises InvalidRequest, Conflict, NotLeader, NoQuorum.
 
-        What is known already is noted once a day.
+        What is known already is noted once a day. `reporter` is the ID of the caller's token, or WEB_UI. A reporter
+        replaces and removes only its own sightings, and those whose token no longer exists.
         """
         if self.base.ring.format() < formats.SIGHTINGS:
             raise Conflict("certificates of others have to wait until every node runs this version")
         now = self._now()
-        found = await aside(len(told.found) > _FEW, read_findings, told, owner, now)
-        before = self._seen.by_key(source_of(owner, told.by))
-        gone = before.keys() - found.keys() if told.complete else set[str]()
+        found = await aside(len(told.found) > _FEW, read_findings, told, owner, now, reporter)
+        source = self._seen.by_key(source_of(owner, told.by))
+        before = {key: sighting for key, sighting in source.items() if self._may_replace(reporter, sighting)}
+        gone = before.keys() - found.keys()
+        if not told.complete:
+            locations = {sighting.location for sighting in found.values()}
+            gone = {key for key in gone if before[key].location in locations}
         self._require_room(owner, [one for key, one in found.items() if key not in before])
         self._count(owner, len(found.keys() - before.keys()) + len(gone), now)
         for key in gone:
@@ -162,6 +168,11 @@ class Sightings:
                 continue
             self._seen.entries.put(key, one)
             self._note(key)
+
+    def _may_replace(self, reporter: str, sighting: Sighting) -> bool:
+        if sighting.reporter == reporter:
+            return True
+        return sighting.reporter != WEB_UI and self.base.state.tokens.get(sighting.reporter) is None
 
     def _require_room(self, owner: str, new: Collection[Sighting]) -> None:
         """Raise InvalidRequest if there is no room: what one owner sends takes none from others."""

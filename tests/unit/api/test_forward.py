@@ -97,14 +97,19 @@ async def test_every_write_is_done_by_the_leader_and_every_read_here() -> None:
         assert nodes.leader.api.world.state.tokens.get(id) is None
 
 
-async def test_a_key_that_only_the_leader_refuses_is_told_as_a_difference_between_nodes() -> None:
+async def test_an_api_key_must_be_valid_on_both_the_follower_and_the_leader() -> None:
     known = Common(api_keys=(ApiKey(hash=hash_secret("new"), purpose="Anna"),))
-    async with open_server() as leader, follower(Follower(leader.url), common=known) as client:
+    outdated = Common(api_keys=(ApiKey(hash=hash_secret("old"), purpose="Anna"),))
+    old_key = {"X-API-Key": "old"}
+    async with open_server(common=outdated) as leader, follower(Follower(leader.url), common=known) as client:
         wanted = {"username": "alice", "scope": ["read"]}
         answer = await client.post("/api/v1/token", json=wanted, headers={"X-API-Key": "new"})
         assert (answer.status_code, "give all nodes the same" in answer.text) == (401, True)
         answer = await client.post("/api/v1/token", json=wanted, headers={"X-API-Key": "wrong"})
         assert "API Key not valid" in answer.text
+        for headers in (old_key, old_key | leader.api.token()):
+            answer = await client.post("/api/v1/token", json=wanted, headers=headers)
+            assert (answer.status_code, answer.json()["detail"]) == (401, "API Key not valid")
 
 
 async def test_reads_need_no_leader() -> None:

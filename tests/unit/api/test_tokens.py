@@ -34,6 +34,7 @@ async def test_a_token_is_made_used_replaced_and_revoked() -> None:
             "scope": ["read", "create"],
             "username": "bob",
             "expires": "Never",
+            "created_by": "API key",
             "updated_at": (await own.get_json())["updated_at"],
         }
         by_id = await client.get(f"{PATH}/{record['id']}", headers=ADMIN)

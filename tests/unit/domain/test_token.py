@@ -25,7 +25,6 @@ from acme_manager.domain.token import (
     has_expired,
     hash_secret,
     is_due,
-    made_by,
     make_secret,
     maker_of,
     matches_hash,
@@ -34,6 +33,7 @@ from acme_manager.domain.token import (
     token_from_json,
     token_to_json,
     token_to_secret,
+    with_maker,
 )
 from acme_manager.errors import NotAuthenticated
 
@@ -267,7 +267,9 @@ def test_whoever_may_do_anything_may_report_and_nothing_else_follows() -> None:
 
 
 def test_the_purpose_of_a_token_tells_who_has_made_it() -> None:
-    assert maker_of(token(purpose=f"laptop, {made_by('Anna')}")) == "Anna"
+    assert maker_of(token(purpose=with_maker("laptop", "Anna"))) == "Anna"
+    assert with_maker("laptop, made by Anna", "Ben") == "laptop, made by Ben"
+    assert token(purpose="laptop, made by Anna").creator == "oidc Anna"
     assert maker_of(token(purpose="laptop")) == ""
 
 

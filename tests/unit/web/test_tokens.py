@@ -239,8 +239,8 @@ async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the
         admin = await administrator(api)
         assert (await admin.get("tokens")).has_form("token-renewal"), "for another year"
         form = (await admin.get(f"token-replace?id={made.id}")).form("token-replace")
-        assert form.values["renewable_for"] == "2y"
-        wrong = await admin.submit(form, duration="")
+        assert form.values["renewable_for"] == "", "the 165 days that are left are fewer than a new secret lasts"
+        wrong = await admin.submit(form, duration="", renewable_for="2y")
         assert "never ends" in wrong.text
         await admin.submit(form, renewable_for="")
         assert api.services.tokens.get(made.id).renewal is None

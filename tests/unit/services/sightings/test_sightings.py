@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificate import EVERYTHING, Access
 from acme_manager.domain.formats import CALM_OPERATIONS
 from acme_manager.domain.report import Report
-from acme_manager.domain.sighting import DAY, Findings, Found, Verdict, judge
+from acme_manager.domain.sighting import DAY, WEB_UI, Findings, Found, Verdict, judge
 from acme_manager.domain.team import Team
 from acme_manager.errors import Conflict, InvalidRequest, RateLimited, StillStarting
 from acme_manager.services.sightings import sightings as room
@@ -239,3 +239,23 @@ async def test_nobody_hears_of_what_was_ordered_and_deleted_here_although_logs_h
             await seen.tell()
             assert [one.about.serial for one in seen.news(None).new] == ["5"]
         assert [one.about.serial for one in await seen.find(EVERYTHING)] == ["5"]
+
+
+async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
+    async with seeing() as (world, seen, _):
+        first, second = [(await world.tokens.create(token_wish(username="alice")))[0].id for _ in range(2)]
+        web1 = told("agent on web-1", (made("a", "a.example"), "web-1:443"))
+        await seen.take("alice", web1)  # as stored by a release without reporters
+        await seen.take("alice", web1, reporter=first)
+        await seen.take("alice", told("files", (made("b", "b.example"), "")), reporter=WEB_UI)
+        expected = {"a.example": ("unknown", 1), "b.example": ("unknown", 1)}
+        assert await states(seen) == expected
+
+        await seen.take("alice", told("agent on web-1", (made("c", "c.example"), "web-1:443")), reporter=second)
+        for source in ("agent on web-1", "files"):
+            await seen.take("alice", told(source, complete=True), reporter=second)
+        assert await states(seen) == expected
+
+        await world.tokens.revoke(first)  # the host is enrolled again
+        await seen.take("alice", told("agent on web-1", complete=True), reporter=second)
+        assert await states(seen) == {"b.example": ("unknown", 1)}

@@ -1,0 +1,23 @@
+"""Completes an update of a token with the values that the request omits, so that omission never widens its rights."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import attrs
+
+from acme_manager.domain.request import TokenParams
+from acme_manager.domain.token import Token
+
+ALL_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
+_STORED_FIELDS = ALL_FIELDS & {field.name for field in attrs.fields(Token)}
+
+
+def params_of(token: Token) -> TokenParams:
+    """Return the request that describes a token. `renewable_for` is empty: a token stores a date instead."""
+    return TokenParams(**{name: getattr(token, name) for name in _STORED_FIELDS})
+
+
+def with_current_values(params: TokenParams, sent: Collection[str], token: Token) -> TokenParams:
+    """Return `params` with the token's current value in every field that was not `sent`."""
+    return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent})

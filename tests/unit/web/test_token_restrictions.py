@@ -1,0 +1,83 @@
+"""What team members and report tokens can do with tokens, and who is recorded as a token's creator."""
+
+import re
+
+from acme_manager.domain.token import Scope
+from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.world import open_api
+from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import token_wish
+from tests.unit.web.browser import Browser, administrator
+from tests.unit.web.test_teams import member
+from tests.unit.web.test_tokens import secret_of, status_of
+
+
+async def submit(browser, page, token=None, **fields):
+    shown = await browser.get(f"{page}?id={token.id}" if token else page)
+    return await browser.submit(shown.form(page), **fields)
+
+
+async def enroll(desk, host):
+    """Create an install command as the team member, use it, and return the host's token."""
+    desk.api.world.state.publish(certificate("shop.example", "shop"))
+    form = (await desk.browser.get("host-add?certificate=shop/le/shop.example")).form("host-add")
+    code = re.search(r"/install/([\w.~-]+)", (await desk.browser.submit(form)).text)[1]
+    joined = await desk.api.client.post("/api/v1/invitation/host", json={"code": code, "host": host})
+    return desk.api.services.tokens.authenticate((await joined.get_json())["token"])
+
+
+async def test_an_enrolled_host_token_names_who_created_the_install_command():
+    async with member() as desk, audited(desk.api):
+        other, _ = await desk.api.services.tokens.create(token_wish(username="shop"), by="oidc bob")
+        token = await enroll(desk, "laptop")
+        assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
+        logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(desk.api)}
+        assert ("token.create", "oidc alice", token.id) in logged
+        for query in ("created_by=oidc+alice", "q=alice"):
+            rows = (await desk.browser.get(f"tokens?{query}")).id("token-list").text
+            assert ("oidc alice" in rows, token.id in rows, other.id in rows) == (True, True, False)
+        await submit(desk.browser, "token-rotate", token)
+        assert desk.api.services.tokens.get(token.id).purpose == "host laptop"
+
+
+async def test_a_member_rotates_only_tokens_that_expire_and_becomes_their_creator():
+    async with member() as desk:
+        tokens = desk.api.services.tokens
+        eternal, bearer = await tokens.create(token_wish(username="shop"))
+        assert (await submit(desk.browser, "token-rotate", eternal)).status == 400
+        assert await status_of(desk.api, bearer) == 200
+
+        before, old = await tokens.create(token_wish(username="shop", duration="9d", purpose="CI, made by bob"))
+        new = secret_of(await submit(desk.browser, "token-rotate", before))
+        assert [await status_of(desk.api, secret) for secret in (old, new)] == [401, 200]
+        after = tokens.get(before.id)
+        assert (after.expires, after.purpose, after.created_by) == (before.expires, "CI, made by alice", "oidc alice")
+
+
+async def test_a_member_neither_sets_nor_removes_a_rate_limit():
+    async with member() as desk:
+        form = (await desk.browser.get("token-create")).form("token-create")
+        assert "rate_limit_max_requests" not in form.values
+        assert (await desk.browser.post("token-create", form.with_({"rate_limit_window": "1s"}))).status == 400
+        limited = token_wish(username="shop", duration="9d", renewable_for="30d", rate_limit_max_requests=1)
+        before, _ = await desk.api.services.tokens.create(limited)
+        assert (await submit(desk.browser, "token-replace", before)).status == 200
+        after = desk.api.services.tokens.get(before.id)
+        assert (after.rate_limit_max_requests, after.renewal.until) == (1, before.renewal.until)
+
+
+async def test_a_report_token_submits_discovered_certificates_and_nothing_else():
+    async with open_api() as api:
+        headers, client = api.token(Scope.REPORT), api.client
+        assert (await client.post("/api/v1/findings", json={"by": "nmap"}, headers=headers)).status_code == 204
+        for path in ("token/self", "certificate/metadata", "events"):  # an agent needs these in order to run
+            assert (await client.get(f"/api/v1/{path}", headers=headers)).status_code == 200
+        for path in ("/api/v1/issuers", "/api/v1/audit", "/ui/cluster", "/ui/dns", "/ui/hosts", "/certificates"):
+            assert (await client.get(path, headers=headers)).status_code == 403, path
+        report = await client.post("/api/v1/certificate/report", json={"host": "made-up"}, headers=headers)
+        assert (report.status_code, api.services.reports.all()) == (403, {})
+
+        login = await submit(Browser(api), "login", secret=headers["Authorization"].removeprefix("Bearer "))
+        assert "only the scope 'report'" in login.text
+        listed = (await (await administrator(api)).get("tokens")).text
+        assert ("No access to certificates" in listed, "can still see" in listed) == (True, False)
