@@ -45,6 +45,7 @@ from acme_manager.client.files.install import (
     source,
     version_numbers,
 )
+from acme_manager.client.files.key_copies import align_stored_copies
 from acme_manager.client.files.layout import Paths, paths_of
 from acme_manager.client.files.rights import FileRights, Ownership, read_rights
 from acme_manager.client.planning import FileState, OnDisk, Subject
@@ -134,6 +135,7 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             if before not in {None, parts.certificate} and self.installed().certificate == parts.certificate:
                 return ()
         installer.install(paths, files, self._ownership, folder_mode=common.certificate_dir_perm)
+        align_stored_copies(paths)
         paths.pending.unlink(missing_ok=True)
         return self.there()
 

@@ -131,6 +131,12 @@ def give_rights(file: int, rights: FileRights, ids: tuple[int, int] = (-1, -1), 
     return kept
 
 
+def remove_acl(file: int) -> None:
+    """Remove the ACL of an open file, if it has one. Raises OSError."""
+    if _attribute(file, _ACL):
+        os.removexattr(file, _ACL)
+
+
 def _change_ids(file: int, uid: int, gid: int) -> bool:
     with suppress(OSError):
         os.fchown(file, uid, gid)
