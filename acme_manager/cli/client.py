@@ -20,6 +20,7 @@ from acme_manager.build import manual, version_block
 from acme_manager.cli.failure import may_be_hidden, report
 from acme_manager.cli.goflags import HELP, read_or_exit, refuse, split_command
 from acme_manager.client import agent
+from acme_manager.client.config.ineffective import ineffective_flags
 from acme_manager.client.config.load import load_client
 from acme_manager.client.destinations import broken, unseen
 from acme_manager.client.flags import COMMANDS, SETUP, ClientFlags
@@ -72,6 +73,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run(flags: ClientFlags, command: str, names: Sequence[str]) -> int:
+    for warning in ineffective_flags(flags):
+        structlog.get_logger(__name__).warning("command line warning", err=warning)
     registry = new_registry("client")
     runner = Runner.of(flags, os.environ, registry)
     if command or flags.dry_run or flags.import_from:
@@ -95,7 +98,7 @@ def _check(flags: ClientFlags, environ: Mapping[str, str]) -> int:
     objections = loaded.objections or trio.run(broken, loaded.config.destinations)
     lenient = objections if flags.config_check_lenient else ()
     blind = trio.run(unseen, loaded.config.destinations) if not objections else ()
-    for warning in (*loaded.warnings, *lenient, *blind):
+    for warning in (*ineffective_flags(flags), *loaded.warnings, *lenient, *blind):
         print(f"warning: {warning}")
     common, own = loaded.config.common, [one for one in loaded.config.certificates if not one.device_key]
     if own and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):

@@ -21,6 +21,7 @@ from acme_manager.client.destinations import DestinationProgram, request_of
 from acme_manager.client.files.backup import Backup
 from acme_manager.client.files.formats import asked_with, made_for, new_key, signing_request
 from acme_manager.client.files.install import InstallRefused, remove
+from acme_manager.client.files.key_copies import align_stored_copies
 from acme_manager.client.files.layout import clashes
 from acme_manager.client.hooks import can_revoke_later
 from acme_manager.client.planning import PlannedStep, StepKind
@@ -127,6 +128,8 @@ class StepRunner:
         }
 
     async def _keep(self, step: PlannedStep) -> None:
+        if self._deploys and step.identity in self.tools.state_file.record:  # rights may have been changed manually
+            await trio.to_thread.run_sync(align_stored_copies, self.tools.files(step.identity).paths)
         if step.blocked:
             raise StepFailed(step.reason)
         if step.present is not None and (step.wanted is not None or self.pull):
@@ -212,10 +215,13 @@ class StepRunner:
         Hosts with one name can't be told apart. Lest they order in turns, each first uses its own for half of its life.
         """
         wrong = "the server's certificate does not match the key on this host"
-        for other in await listed_elsewhere(self.tools.manager, present):
+        others = await listed_elsewhere(self.tools.manager, present)
+        if others:
+            key_holders = [host for host, installed in others.items() if installed == present.fingerprint]
+            hosts = " or ".join(sorted(key_holders or others))
             raise StepFailed(
-                f"{wrong}, as {other} requests it, too. Give it, and so its files, a 'name' of its own here, or set "
-                "certificate_backup on both, which needs storage.vault"
+                f"{wrong}, as {hosts} requests it, too. Copy the key file from there, give the certificate a 'name' of "
+                "its own here, or set certificate_backup on both hosts, which needs storage.vault"
             )
         installed = describe((await self._installed(step)).certificate)
         due = installed.not_before + (installed.not_after - installed.not_before) / 2

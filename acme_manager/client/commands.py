@@ -42,6 +42,10 @@ _SHELL = re.compile(rf"&&|\|\|?|;|&(?!\S)|[<>]|{_EXPANSION}|(?<!\S)~|\A\s*{_ASSI
 _MAYBE_SHELL = re.compile(r"\*|\n|(?<!\S)#")  # programs understand some of it, too: systemctl reload php*-fpm
 
 _INTERPRETER = re.compile(r"(?:ba|da|k|z)?sh|python[\d.]*|perl|ruby")
+_SHELL_NAME = re.compile(r"(?:ba|da|k|z)?sh")
+_SCRIPT_OPTION = re.compile(r"-[a-z]*c")
+_SEPARATORS = frozenset({"&&", "||", ";", "|", "&"})
+_PROGRAM_NAME = re.compile(r"[\w./+-]+")
 _TYPOGRAPHIC = re.compile("[\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a\u2013\u2014]")  # quotes and dashes
 
 _OURS = frozenset({"ACME_MANAGER_TOKEN", "CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET"})
@@ -95,6 +99,20 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         """The program's name, which identifies the command in logs and metrics. Variables before it may be secrets."""
         return next((word for word in _WORD.findall(self.text) if not _ASSIGNMENT.match(word)), "command")
 
+    @property
+    def label(self) -> str:
+        """The command as messages name it. A shell script is outlined by its programs: arguments may be secrets."""
+        try:
+            shell, option, script, *_ = self.arguments
+        except ValueError:
+            return self.program
+        if not (_SHELL_NAME.fullmatch(Path(shell).name) and _SCRIPT_OPTION.fullmatch(option)):
+            return self.program
+        outline = _outline(script)
+        if self.shell:
+            return outline if _SEPARATORS & set(outline.split()) else self.program
+        return f"{self.program} {option} {outline}".strip()
+
     def trouble(self) -> str:
         """Return why the program can't be run on this host; empty if it can, or if that is for a shell to find out."""
         folders = search_path(os.environ)
@@ -144,12 +162,35 @@ async def run_command(command: Command, changed: Sequence[str], environ: Mapping
                 with trio.move_on_after(_GRACE + _LAST, shield=True):
                     await _end(process)
         if code is None:
-            return f"'{command.program}' was terminated after {command.timeout:g} s{_said(output)}"
+            return f"'{command.label}' was terminated after {command.timeout:g} s{_said(output)}"
         if code:
             withheld = await trio.to_thread.run_sync(_withheld)
-            return f"'{command.program}' exited with code {code}{_said(output)}{withheld}"
+            return f"'{command.label}' exited with code {code}{_said(output)}{withheld}"
         _log.info("command succeeded", command=command.program)
         return ""
+
+
+def _outline(script: str) -> str:
+    """Return the programs of a shell script without their arguments, for example `nginx … && systemctl …`."""
+    lexer = shlex.shlex(script.partition("<<")[0], punctuation_chars=True, posix=True)  # a here-document is data
+    lexer.whitespace_split = True
+    outline: list[str] = []
+    expects_program = True
+    with suppress(ValueError):  # the shell reports an unclosed quote itself
+        for word in lexer:
+            if word in _SEPARATORS:
+                outline.append(word)
+                expects_program = True
+            elif expects_program and _ASSIGNMENT.match(word):
+                continue
+            elif expects_program and _PROGRAM_NAME.fullmatch(word):
+                outline.append(word)
+                expects_program = False
+            else:
+                expects_program = False
+                if outline[-1:] != ["…"]:
+                    outline.append("…")
+    return " ".join(outline)
 
 
 def _bare(text: str) -> str:

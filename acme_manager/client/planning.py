@@ -254,12 +254,24 @@ def _pulled(situation: Situation, server: Mapping[str, Certificate]) -> list[Pla
             steps.append(one.blocked(unseen) if one.entry else one.keep(_NOT_SHOWN))
             continue
         step = _step_for_files(one, present, backup=True)
-        lacking = sorted(names_of(wanted) - names_of(present)) if wanted else []
-        if lacking and step.action is StepKind.KEEP and not step.blocked:
-            why = "the configuration lists it, but with -client.pull-only, names are edited on the server"
-            step = replace(step, reason=f"{step.reason}, without {listed(lacking)}: {why}")
+        ignored = _ignored_in_pull_mode(wanted, present) if wanted else ""
+        if ignored and step.action is StepKind.KEEP and not step.blocked:
+            step = replace(step, reason=f"{step.reason}, {ignored}")
         steps.append(step)
     return steps
+
+
+def _ignored_in_pull_mode(wanted: WantedCertificate, present: Certificate) -> str:
+    """Describe what an entry asks for that the server's certificate lacks; empty if there is no difference."""
+    missing_names = sorted(names_of(wanted) - names_of(present))
+    if missing_names:
+        why = "the configuration lists it, but with -client.pull-only, names are edited on the server"
+        return f"without {listed(missing_names)}: {why}"
+    different = [field for field in differences(CommonSection(), wanted, present) if getattr(wanted, field)]
+    ignored = [field for field in different if field not in {"domain", "san"}]
+    if ignored:
+        return f"but {listed(ignored)} in the configuration is ignored with -client.pull-only: edit it on the server"
+    return ""
 
 
 def _also_backed_up(situation: Situation, step: PlannedStep) -> PlannedStep:
@@ -461,7 +473,10 @@ def _defect(one: Subject) -> str:
 
 _GONE = "it is no longer in the configuration"
 _OUT_OF_SIGHT = "the server no longer shows it to this agent: it was deleted, or the token does not reach it any more"
-_NOT_SHOWN = "the server does not show it: `acme-manager-client list` has the names of those that it does"
+_NOT_SHOWN = (
+    "the server does not show it, and this pull-only agent requests no certificates: request it on the server, and run "
+    "its install command here. `acme-manager-client list` shows what this host may fetch"
+)
 _LONGEST_WRONG = 30 * 86400.0  # seconds; `delay_before_delete` may have been longer before
 
 

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from acme_manager.client.commands import FOR_A_SHELL, Command
 from acme_manager.client.config.devices import places_of, unfit
+from acme_manager.client.config.ineffective import ineffective_settings
 from acme_manager.client.config.model import (
     ACCOUNTS,
     MODES,
@@ -35,6 +36,7 @@ from acme_manager.client.config.model import (
     WantedCertificate,
     mode_as_written,
 )
+from acme_manager.client.config.open_keys import open_key_warnings
 from acme_manager.client.files.folders import OWNER_MAY, closed_to, differing_folders, write_whole
 from acme_manager.client.files.layout import CURRENT, VERSIONS, Paths, clashes, paths_of
 from acme_manager.client.files.rights import Ownership
@@ -115,6 +117,8 @@ def load_client(path: Path, environ: Mapping[str, str], *, pull: bool = False, s
         raise ConfigInvalid(str(path), reading.complaints)
     reading.objections += reading.told(objections_to_deliveries(certificates, destinations, pull=pull))
     config = ClientConfig(common=common, certificates=tuple(certificates), vault=vault, destinations=destinations)
+    reading.warnings += reading.told(ineffective_settings(config, top.get("common") or {}, pull=pull))
+    reading.warnings += reading.told(open_key_warnings(common))
     open_to_all = exposed([*([path] if has_secrets(reading.document.content) else []), *secrets])
     return Loaded(
         config=config,
@@ -169,10 +173,7 @@ class LastConfiguration:
 
 def _consider(reading: _Reading, path: Path, common: CommonSection, certificates: Sequence[WantedCertificate]) -> None:
     """Note what is no error, but probably not what somebody wants."""
-    if not common.cmd_enabled:
-        told = "has no effect: commands only run with 'cmd_enabled: true' in 'common'"
-        reading.warnings += reading.told((steps, told) for steps in _needing_commands(common, certificates))
-    elif is_open(path, stat.S_IWOTH):
+    if common.cmd_enabled and is_open(path, stat.S_IWOTH):
         told = f"runs commands from a file that every user of this host can change: chmod o-w {shlex.quote(str(path))}"
         reading.object(("common", "cmd_enabled"), told)
     reading.warnings += reading.told(notices(common, certificates))
@@ -247,13 +248,6 @@ def _together(common: CommonSection, vault: VaultConfig | None, path: Path, *, b
         yield ("common", "certificate_file_ext"), "the extensions of certificate, key and CA files must all differ"
     if common.http_client_retry_wait_min > common.http_client_retry_wait_max:
         yield ("common", "http_client_retry_wait_min"), "must not be above 'http_client_retry_wait_max'"
-
-
-def _needing_commands(common: CommonSection, certificates: Iterable[WantedCertificate]) -> Iterator[Steps]:
-    """Yield the keys that need commands to be enabled."""
-    yield from (("common", key) for key in ("pre_cmd_run", "post_cmd_run", "reload") if getattr(common, key))
-    for index, one in enumerate(certificates):
-        yield from (("certificate", index, key) for key in ("post_cmd_run", "rollback") if getattr(one, key))
 
 
 def _command_trouble(text: str, common: CommonSection) -> str:

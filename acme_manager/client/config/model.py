@@ -89,7 +89,8 @@ class WantedCertificate(CertificateParams):
     pkcs12_legacy: bool = False  # encrypt with 3DES and SHA-1, for Windows Server 2016 and older devices
     # None: an existing file keeps its format, a new one is PKCS#8.
     key_format: Annotated[KeyFormat | None, readers.one_of(KeyFormat)] = None
-    key_renewal: Annotated[KeyRenewal, readers.one_of(KeyRenewal)] = KeyRenewal.KEEP
+    # None acts like KEEP, but causes no warning where the agent does not generate the key.
+    key_renewal: Annotated[KeyRenewal | None, readers.one_of(KeyRenewal)] = None
     owner: str = ""  # of the files, a name or a number; empty: existing files keep theirs
     group: str = ""
     # host:port[/protocol] that should serve it after the post command; several have blanks between them.

@@ -50,7 +50,7 @@ async def test_programs_for_root_and_those_of_people_are_found_although_cron_has
 
 
 async def test_what_it_said_is_part_of_the_trouble() -> None:
-    assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh' exited with code 3: oh no"
+    assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
     assert "can't be run: there is no program" in await run("/nowhere/program")
     with capture_logs() as logs:
         assert await run("echo password=hunter2") == ""
@@ -59,14 +59,14 @@ async def test_what_it_said_is_part_of_the_trouble() -> None:
 
 async def test_it_runs_where_no_folder_can_be_written_to(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/nowhere")
-    assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh' exited with code 3: oh no"
+    assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
 
 
 async def test_on_a_full_disk_it_runs_and_says_why_it_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     full = partial(Path(os.devnull).open, "rb")  # nobody can write there either
     monkeypatch.setattr(tempfile, "TemporaryFile", full)
     assert await run("sh -c 'echo reloading && echo done'") == ""
-    assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh' exited with code 3: oh no"
+    assert await run("sh -c 'echo oh no >&2; exit 3'") == "'sh -c echo … ; exit …' exited with code 3: oh no"
 
 
 @MOUNTS
@@ -95,7 +95,7 @@ async def test_all_that_it_has_started_ends_with_its_time(
 
     async with background(let_time_pass):
         said = await run(f"sleep 10000 & echo $! > {file}; wait", patience=1000, shell=True)
-    assert said.startswith("'sleep' was terminated after 1000 s")
+    assert said.startswith("'sleep … & echo … ; wait' was terminated after 1000 s")
     with trio.fail_after(60):
         while _runs(int(file.read_text())):  # noqa: ASYNC110 the same
             await trio.sleep(0.01)
@@ -173,3 +173,19 @@ async def test_a_pattern_is_for_the_program_unless_a_shell_would_find_files(tmp_
 
 def test_variables_before_a_program_are_not_its_name() -> None:
     assert Command(text="TOKEN='very secret' A=b curl x", timeout=1, shell=True).program == "curl"
+
+
+@pytest.mark.parametrize(
+    ("text", "shell", "label"),
+    [
+        ("sh -c 'nginx -t && systemctl reload nginx'", False, "sh -c nginx … && systemctl …"),
+        ("/bin/bash -ec 'TOKEN=secret curl -u a:secret x|logger'", False, "/bin/bash -ec curl … | logger"),
+        ("sh -c 'mysql -p \"a; secret\" <<END\\nuse a; secret\\nEND'", False, "sh -c mysql …"),
+        ("nginx -t && systemctl reload nginx", True, "nginx … && systemctl …"),
+        ("systemctl reload nginx", True, "systemctl"),
+        ("curl -c secret x", False, "curl"),
+        ("true", False, "true"),
+    ],
+)
+def test_label_names_the_programs_of_a_shell_script_but_no_arguments(text: str, shell: bool, label: str) -> None:
+    assert Command(text=text, timeout=1, shell=shell).label == label

@@ -44,7 +44,8 @@ async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) ->
     host.configure(certificate, cmd_enabled=True, post_cmd_run=command)
     assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
     (undone,) = host.server.reports[-1]["undone"]
-    assert undone.startswith(f"{NAME}: services may still have an earlier version, as 'sh' exited with code 1: ")
+    failed = "'sh -c echo … ; test …' exited with code 1"
+    assert undone.startswith(f"{NAME}: services may still have an earlier version, as {failed}: ")
     host.server.away = True
     assert (await host.run()).code == UNREACHABLE
     host.server.away = False

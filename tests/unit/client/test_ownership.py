@@ -172,3 +172,12 @@ async def test_two_hosts_that_want_something_else_of_one_certificate_do_not_chan
     assert host.server.kept[NAME].cert == host.text(f"{NAME}.crt") == other.text(f"{NAME}.crt")
     assert {one.code for one in ran[::2]} == {OK}
     assert ran[-1].code == (OK if "labels" in changed else INCOMPLETE)
+
+
+async def test_key_mismatch_names_the_host_that_has_replaced_the_key(host: Host) -> None:
+    for one in (host, another(host)):
+        one.configure(WWW)
+        await one.run()
+    host.server.others = {"second": "an earlier one", "third": host.server.kept[NAME].certificate.fingerprint}
+    (problem,) = (await host.run()).problems
+    assert "as third requests it, too" in problem

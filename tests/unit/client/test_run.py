@@ -414,7 +414,7 @@ async def test_in_pull_mode_certificates_whose_files_would_collide_are_told_of(h
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_ca_file_ext=".cer.crt", backup=True)
     with capture_logs() as logs:
         assert (await host.run(pull_only=True)).code == OK
-    told = [one["reason"] for one in logs if one["log_level"] == "warning"]
+    told = [one["reason"] for one in logs if one["event"] == "only one of two certificates can have this file"]
     assert told == ["'shop' and 'shop.cer' would both have a file 'shop.cer.crt': the newer one needs another `name`"]
     assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.kept["shop.cer"].cert
 
