@@ -46,7 +46,7 @@ from acme_manager.client.server.manager import (
 from acme_manager.client.server.report import Reporter, printable, report_of, this_host
 from acme_manager.client.survey import on_disk, own_path, survey, with_answers
 from acme_manager.client.tools import Tools
-from acme_manager.client.trust import keep_trust
+from acme_manager.client.trust import TrustFiles
 from acme_manager.clock import SystemClock
 from acme_manager.domain.certificate import Certificate, digest_of
 from acme_manager.domain.names import as_stored
@@ -154,6 +154,7 @@ class Runner:
     storage: KeptOpen[VaultStorage] = attrs.field(factory=KeptOpen)
     renewed_token: RenewedToken = attrs.field(factory=RenewedToken)
     services: HostServices = attrs.field(factory=HostServices)
+    trust_files: TrustFiles = attrs.field(factory=TrustFiles)
     wishes: Wishes = attrs.field(factory=Wishes)
     rounds: Rounds = attrs.field(factory=Rounds)
     failed: dict[str, FailedOrder] = attrs.field(factory=dict)  # by the certificate's identity
@@ -342,7 +343,7 @@ class Runner:
         if not isinstance(view.situation.server, Unknown):
             self.metrics.listed.certificates = now = {**view.situation.server, **step_runner.arrived}
             view = replace(view, situation=replace(view.situation, server=now))
-        problems += await keep_trust(view.tools)
+        problems += await self.trust_files.update(view.tools)
         delivered = hooks.due.keys()
         failed = [*refused, *await hooks.after()]
         await self._check(view, hooks, delivered, problems)
@@ -376,7 +377,8 @@ class Runner:
             disk = {identity: OnDisk(fingerprint=one.fingerprint) for identity, one in record.items()}
             known = Situation(config=config, server={}, disk=disk, record=record, now=now)
             last = report_of(this_host(), known, {}, now, pull=self.flags.pull_only)
-        if self.reporter.last or last.certificates:
+        last = attrs.evolve(last, crls=await self.trust_files.for_report(config.common.certificate_dir))
+        if self.reporter.last or last.certificates or last.crls:
             async with self.manager(config.common) as manager:
                 report = attrs.evolve(last, undone=(printable(f"run failed: {why}"),))
                 await self.reporter.offer(manager, report, now)
@@ -436,7 +438,8 @@ class Runner:
                 await view.tools.state_file.change(lambda notes: attrs.evolve(notes, problems=others))
             undone = tuple(map(printable, (*(f"{identity}: {why}" for identity, why in view.undone.items()), *others)))
             foreign = tuple(self.services.sights.foreign)
-            report = attrs.evolve(report, foreign=foreign, undone=undone[:MOST_UNDONE])
+            crls = await self.trust_files.for_report(view.tools.config.common.certificate_dir)
+            report = attrs.evolve(report, foreign=foreign, undone=undone[:MOST_UNDONE], crls=crls)
             self.reporter.last = report
             await self.reporter.offer(view.tools.manager, report, at)
             if view.tools.config.common.look:

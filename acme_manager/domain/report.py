@@ -5,22 +5,26 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Collection, Iterable, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import attrs
 from cattrs import Converter
 from cattrs.gen import make_dict_unstructure_fn
 
+from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
 
 MOST_CERTIFICATES, LONGEST_WHY = 1000, 500  # the latter in characters
 MOST_FOREIGN, LONGEST_NAMES = 100, 1000  # likewise
 MOST_UNDONE = 10
+MAX_CRLS = 100
 _HOST = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _LONGEST = 253
-_TIMES = frozenset({"installed_at", "at", "not_after"})
+_TIMES = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
+_EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
+_LATEST_TIME = datetime.max.replace(tzinfo=UTC)
 _NOT_A_HOST = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
 
 
@@ -95,7 +99,7 @@ class Report:
     """Everything that one host reports. `version` is the agent's.
 
     `redelivers`: it is a destination, and its agent delivers again if `/api/v1/events` says so. `undone` is what the
-    agent leaves to people, and why.
+    agent leaves to people, and why. `crls` are the CRLs that the agent has installed.
     """
 
     host: str = ""
@@ -104,16 +108,17 @@ class Report:
     certificates: tuple[Installed, ...] = ()
     foreign: tuple[Foreign, ...] = ()
     undone: tuple[str, ...] = ()
+    crls: tuple[InstalledCrl, ...] = ()
 
     @property
     def facts(self) -> Facts:
         """What it says, without the times of its checks, to tell whether anything has changed."""
         certificates = tuple(map(_without_time, self.certificates))
-        return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone
+        return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone, self.crls
 
 
 _converter = Converter()
-for _shape in (Served, Installed, Foreign, Report):
+for _shape in (Served, Installed, Foreign, InstalledCrl, Report):
     _converter.register_unstructure_hook(
         _shape, make_dict_unstructure_fn(_shape, _converter, _cattrs_omit_if_default=True)
     )
@@ -153,7 +158,21 @@ def check_report(report: Report) -> None:
         complaints.append(Complaint("undone", f"'undone' has more than {MOST_UNDONE} elements"))
     for index, why in enumerate(report.undone[:MOST_UNDONE]):
         complaints += _texts(f"undone/{index}/", {"why": why})
+    if len(report.crls) > MAX_CRLS:
+        complaints.append(Complaint("crls", f"'crls' has more than {MAX_CRLS} elements"))
+    for index, crl in enumerate(report.crls[:MAX_CRLS]):
+        complaints += _check_crl(crl, f"crls/{index}/")
     raise_if_any(complaints)
+
+
+def _check_crl(crl: InstalledCrl, where: str) -> Iterable[Complaint]:
+    texts = {"issuer": crl.issuer, "this_update": crl.this_update, "next_update": crl.next_update}
+    for field, text in texts.items():
+        if not text:
+            yield Complaint(where + field, f"'{where}{field}' is missing")
+    yield from _texts(where, texts)
+    if _is_time(crl.next_update) and not _EARLIEST_CRL_TIME <= datetime.fromisoformat(crl.next_update) <= _LATEST_TIME:
+        yield Complaint(f"{where}next_update", f"'{where}next_update' must be in the years 1950 to 9999")
 
 
 def _check(installed: Installed, where: str) -> Iterable[Complaint]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Any, TypeVar
@@ -45,6 +45,7 @@ _log = structlog.get_logger(__name__)
 _WHO = {"User-Agent": f"acme-manager-client/{__version__}"}
 _CONNECTIONS = 16  # more than the steps that a run takes at once
 _IDLE = 30.0  # seconds that an unused connection is kept
+_RESTORE_TIMEOUT_SECONDS = 120.0
 _LATE = {HostUse.OLD_SERVED, HostUse.ARRIVING}
 
 
@@ -203,6 +204,19 @@ class Manager:
         """Return the root certificates of an issuer's CA, and the lists of what it has revoked, in PEM."""
         found = await self._ask("GET", f"/issuers/{quote(issuer, safe='')}/trust")
         return self._read(lambda it: (str(it["roots"]), str(it["revoked"])), found)
+
+    async def droppable_serials(self, issuer: str, serials: Iterable[int]) -> frozenset[int]:
+        """Return which of these revoked serial numbers need not stay in an issuer's CRL. This changes nothing."""
+        return await self._restore(issuer, {"serials": [f"{serial:x}" for serial in sorted(serials)]})
+
+    async def restore_revocations(self, issuer: str, crl: str) -> frozenset[int]:
+        """Have the server revoke again what a CRL (PEM) lists. Returns the serial numbers that need not stay."""
+        return await self._restore(issuer, {"crl": crl})
+
+    async def _restore(self, issuer: str, body: Mapping[str, Any]) -> frozenset[int]:
+        path = f"/issuers/{quote(issuer, safe='')}/revocations/restore"
+        answer = await self._change("POST", path, body, patience=_RESTORE_TIMEOUT_SECONDS)
+        return self._read(lambda document: frozenset(int(serial, 16) for serial in document["droppable"]), answer)
 
     async def report(self, document: Mapping[str, Any]) -> None:
         """Report what is installed and served on this host."""

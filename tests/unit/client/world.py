@@ -67,6 +67,7 @@ class Server:
     reports: list[Mapping[str, Any]] = attrs.field(factory=list)
     others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # hosts that list it, and what they have
     found: Mapping[str, Any] = attrs.field(factory=dict)  # the last that it was told
+    trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
     renewal_due: bool = False
     nodes: None = None
     ahead: timedelta = timedelta()  # the CA's clock
@@ -121,7 +122,9 @@ class Server:
         del self.kept[_identity(certificate)]
 
     async def trust(self, issuer: str) -> tuple[str, str]:
-        return f"root of {issuer}", "revoked"
+        if self.away:
+            raise ManagerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
+        return self.trust_bundle
 
     async def tell_found(self, document: Mapping[str, Any]) -> None:
         self.found = document

@@ -1,0 +1,64 @@
+"""A CRL that an agent has installed, and when its expiry is worth a warning.
+
+A service that checks revocation refuses every client once one of its CRLs has expired. The server replaces a CRL after
+half of its lifetime, so a healthy host never reaches the warning time, however short that lifetime is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+
+import attrs
+
+NOTICE = timedelta(days=4)
+"""How long before its expiry a CRL causes a warning: three days, and one more for the warning to reach somebody."""
+_OVERDUE_SHARE = 0.3  # of the lifetime left; servers of earlier releases replace a CRL when a third is left
+
+
+@attrs.frozen(kw_only=True)
+class InstalledCrl:
+    """A CRL in a host's `ISSUER/CA.crl`. Times are in RFC 3339.
+
+    `update_failed` is true if the agent's last run could not bring the file up to date.
+    """
+
+    issuer: str = ""
+    this_update: str = ""
+    next_update: str = ""
+    update_failed: bool = False
+
+    @property
+    def expires_at(self) -> datetime:
+        """The time from which services that use the CRL refuse all clients."""
+        return datetime.fromisoformat(self.next_update).astimezone(UTC)
+
+    @property
+    def overdue_at(self) -> datetime:
+        """The time by which a healthy host has replaced the CRL."""
+        lifetime = max(self.expires_at - datetime.fromisoformat(self.this_update), timedelta())
+        return self.expires_at - lifetime * _OVERDUE_SHARE
+
+    def warning_at(self, *, agent_stopped: bool = False) -> datetime:
+        """Return the time from which the expiry causes a warning.
+
+        A short-lived CRL gets less than the full notice, unless it is known that no agent will replace it.
+        """
+        full_notice = self.expires_at - NOTICE
+        if agent_stopped:
+            return full_notice
+        return max(full_notice, self.overdue_at)
+
+
+def most_urgent_by_issuer(crls: Iterable[InstalledCrl]) -> list[InstalledCrl]:
+    """Return, for each issuer, the CRL that causes a warning first."""
+    by_issuer = dict[str, InstalledCrl]()
+    for crl in sorted(crls, key=InstalledCrl.warning_at):
+        by_issuer.setdefault(crl.issuer, crl)
+    return list(by_issuer.values())
+
+
+def describe_expiry(expires_at: datetime, now: datetime) -> str:
+    """Return, for example, `expires on 2027-01-08 09:30 UTC`."""
+    verb = "expires" if expires_at > now else "expired"
+    return f"{verb} on {expires_at:%Y-%m-%d %H:%M} UTC"
