@@ -16,7 +16,6 @@ from acme_manager.api.answers import answer, filled
 from acme_manager.api.auth import for_administrators, require_api_key, require_token, sends_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import on_leader
-from acme_manager.api.issuers import issuers_of
 from acme_manager.api.openapi import API_KEY, BEARER, Nothing, describe
 from acme_manager.api.request import current_request, services
 from acme_manager.domain.audit import difference
@@ -60,7 +59,8 @@ async def acme_key_of(token: Token) -> AcmeKeyAnswer:
     key = await acme.master.key_of(token)
     if not token.has_acme_key:
         raise InvalidRequest("an ACME key needs a token with the scope 'create'", "scope")
-    directories = {name: acme.url(name, "directory") for name in filter(issuers_of(token), services().issuers.names())}
+    issuers = [name for name in services().issuers.names() if services().authorization.may_use_issuer(token, name)]
+    directories = {name: acme.url(name, "directory") for name in issuers}
     usual = acme.url("directory")
     if acme.issuer not in directories:
         usual = next(iter(directories.values()), usual)

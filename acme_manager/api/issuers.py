@@ -16,7 +16,7 @@ from acme_manager.api.request import is_browser, lead_to, services
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.certificate import EVERYTHING
 from acme_manager.domain.limits import LimitKind
-from acme_manager.domain.patterns import outside
+from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Token
 from acme_manager.errors import NotFound
@@ -88,13 +88,14 @@ class IssuerAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     `limits` are its rate limits as configured. `budget` is what is left of our account's limit, and of any others that
     are nearly used up. Empty fields are omitted: `health` before the first check, `account` if it is unknown. Times are
-    in RFC 3339.
+    in RFC 3339. A `restricted` issuer is only for tokens and teams that name it in their `issuers`.
     """
 
     name: str
     ca_dir_url: str
     account: str = ""
     fallback: list[str] = []
+    restricted: bool = False
     health: IssuerHealthAnswer | msgspec.UnsetType = msgspec.UNSET
     limits: dict[str, str]
     budget: list[BudgetAnswer]
@@ -154,9 +155,8 @@ async def issuer_records(
 
 
 def issuers_of(token: Token | None) -> Callable[[str], bool]:
-    """Return a filter for the issuers that a token may use; without a token, all."""
-    globs = token.issuers if token else ()
-    return lambda name: not globs or not outside([name], globs)
+    """Return a filter for the issuers that a token sees; without a token, all."""
+    return lambda name: token is None or allows_issuer(token.issuers, name)
 
 
 async def _facts(config: IssuerConfig) -> IssuerFacts | None:

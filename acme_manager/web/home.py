@@ -25,6 +25,7 @@ from acme_manager.services.catalogue.views import Day, Overview
 from acme_manager.services.limits.budgets import report
 from acme_manager.services.problems.grouping import Case, CaseGroup, grouped, host_troubles, strangers, worst
 from acme_manager.services.problems.troubles import troubles
+from acme_manager.services.problems.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.structure import together
 from acme_manager.web.certificate import steps_of
 from acme_manager.web.certificate_changes import form_again, id_of, note, params_of, request_again
@@ -68,6 +69,8 @@ async def home() -> Response:
     around += [replace(one, until=None) for one in strangers(known.sightings.news(mine), overview.at)]
     around += known.teams.approvals.troubles(mine) if viewer.oversees or viewer.leads else ()
     around += known.teams.approvals.answers(mine) if mine else ()
+    if viewer.oversees:
+        around += unrestricted_ca_alerts(known.alerts.base)
     with suppress(NotFound):  # there is no ACME server
         if viewer.oversees and (waiting := len(pending_accounts())):
             title = count(waiting, "ACME client waits for approval", "ACME clients wait for approval")

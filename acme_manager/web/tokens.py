@@ -267,6 +267,7 @@ async def _form_page(
         most=most or params.rate_limit_max_requests or "",
         scopes=tuple(Scope),
         issuers=sorted(services().settings.issuers),
+        restricted_issuers=sorted(name for name, issuer in services().settings.issuers.items() if issuer.restricted),
         owners=sorted(services().owners.all()) if viewer.admin else (),
         failure=error,
     )

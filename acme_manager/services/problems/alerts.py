@@ -44,6 +44,7 @@ from acme_manager.services.problems.grouping import (
     strangers,
 )
 from acme_manager.services.problems.troubles import PLAIN, Surroundings, own_troubles, troubles
+from acme_manager.services.problems.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.renewal.ari import moved_windows
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.sightings.sightings import Sightings
@@ -78,6 +79,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 class Alerts:
     """Finds it out, from all that can have a problem."""
 
+    base: Base
     around: Surroundings
     tokens: Tokens
     budgets: Budgets
@@ -111,6 +113,7 @@ class Alerts:
             around = troubles(self.around, report(self.budgets), all=True, admin=True)
             elsewhere = _PASSING | {PLAIN} | {one.key for one in own_troubles(self.around)}
             found += [one for one in around if one.until is None and one.key not in elsewhere]
+            found += unrestricted_ca_alerts(self.base)
             found += _forgotten(self.forecasts.state.open_operations, seen.overview.at)
             ill = {name for name, one in self.around.issuer_findings.all().items() if one.warning or not one.ok}
             wrong = [it for it in wrong if it.certificate.next_issuer not in ill or it.condition.cause not in _COVERED]
@@ -287,6 +290,7 @@ def make_problems(
         budgets=budgets,
     )
     alerts = Alerts(
+        base=base,
         around=surroundings,
         tokens=access.tokens,
         budgets=budgets,

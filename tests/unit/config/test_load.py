@@ -554,6 +554,14 @@ def test_a_fallback_has_to_be_another_issuer_of_the_file(file: File) -> None:
     assert "choose" not in file.complaints()["issuer.le.fallback[2]"]
 
 
+def test_restricted_issuer_is_a_fallback_only_for_restricted_issuers(file):
+    file.content["issuer"]["private"] = {"type": "vault-pki", "role": "servers", "restricted": True}
+    file.content["issuer"]["le"]["fallback"] = ["private"]
+    assert "set 'restricted: true' for 'le' too" in file.complaints()["issuer.le.fallback[0]"]
+    file.content["issuer"]["le"]["restricted"] = True
+    assert file.load().issuers["le"].fallback == ("private",)
+
+
 def test_an_issuer_with_an_error_is_one_of_the_file_all_the_same(file: File) -> None:
     file.content["issuer"]["other"] = {}
     file.content["tls"] = {"issuer": "other"}

@@ -5,6 +5,7 @@ Those that do are in tests/integration/test_troubles.py.
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -18,6 +19,8 @@ from acme_manager import errors
 from acme_manager.domain.disclosure import Disclosure, key_of
 from acme_manager.domain.report import Installed, Report, Served
 from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import Scope, expiry_text
 from acme_manager.errors import Problem
 from acme_manager.services.backup.backup import BackupNote
 from acme_manager.services.readiness import Findings
@@ -28,7 +31,7 @@ from tests.integration.site import case
 from tests.unit.api.test_forecast import issued
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, NOW, MovableClock, wish
-from tests.unit.web.browser import Browser, administrator
+from tests.unit.web.browser import Browser, administrator, owner
 
 ACME = "urn:ietf:params:acme:error:"
 CAUSES = {
@@ -260,3 +263,39 @@ async def test_every_trouble_of_a_node_is_told_with_what_helps_until_it_is_mende
             services.plain.note("10.0.0.5", "alice", "acme-manager-client/1.0")
             async with desk.told("plain callers"):
                 services.plain.serve_beside_tls(False)
+
+
+async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_advice_is_followed():
+    def configure(name, **changes):
+        issuers = {**settings.issuers, name: attrs.evolve(settings.issuers[name], **changes)}
+        settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+
+    async def reported_owners():
+        alerts = api.services.alerts
+        alert = alerts.of(await alerts.look(), None).get("unrestricted CA bare")
+        home_page = (await admin.get()).text
+        assert (entry_of("unrestricted CA").about("bare") in home_page) is (alert is not None)
+        return re.findall(r"t-\S+ \((\w+)\)", alert.detail) if alert else []
+
+    async with open_api() as api:
+        admin, settings = await administrator(api), api.services.settings
+        api.token(username="plain")
+        api.token(Scope.UPDATE, username="star", domains=("*",), issuers=("*",))
+        api.token(username="public", issuers=("test",))
+        api.token(username="limited", domains=("*.shop.example",))
+        api.token(username="expired", expires=expiry_text(NOW))
+        api.token(Scope.READ, Scope.DELETE, username="reader")
+        api.token(username="shop")
+        await api.services.teams.put("shop", Team(names=("*.shop.example",)))
+        assert await reported_owners() == []
+
+        configure("bare", type="vault-pki")
+        assert await reported_owners() == ["plain", "star"]
+        assert "any identity" not in (await (await owner(api, Scope.READ)).get()).text
+        configure("test", fallback=("bare",))
+        assert await reported_owners() == ["plain", "public", "star"]
+        configure("test", fallback=())
+        api.token(username="plain", domains=("plain.example",))
+        assert await reported_owners() == ["star"]
+        configure("bare", restricted=True)
+        assert await reported_owners() == []

@@ -1,0 +1,199 @@
+"""Who may hold which names from which issuer, on each path that creates or revives a certificate."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+
+import attrs
+import pytest
+import trio
+import trio.testing
+
+from acme_manager.domain.operation import OperationKind
+from acme_manager.domain.request import OperationParams, RenewParams
+from acme_manager.domain.restrictions import administrator_for
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import with_maker
+from acme_manager.errors import IssuanceFailed, NameNotAllowed
+from acme_manager.services.certificates.actions import SERVER
+from tests.fakes.ca import MemoryCa
+from tests.unit.acme_server.world import open_house
+from tests.unit.services.world import ALICE, MovableClock, open_world, wish
+
+BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
+
+
+def restrict(world, issuer="test"):
+    settings = world.services.settings
+    issuers = {**settings.issuers, issuer: attrs.evolve(settings.issuers[issuer], restricted=True)}
+    settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+
+
+def domains_of(world, owner="alice"):
+    return sorted(certificate.domain for certificate in world.state.certificates.of(owner))
+
+
+@pytest.mark.parametrize(
+    ("caller", "team_issuers", "allowed"),
+    [
+        (ALICE, (), False),
+        (attrs.evolve(ALICE, issuers=("*",)), (), False),
+        (attrs.evolve(ALICE, issuers=("te*", "tes?", "[t]est")), (), False),
+        (ALICE, ("*",), False),
+        (attrs.evolve(ALICE, issuers=("test",), purpose=with_maker("", "kim")), (), False),
+        (attrs.evolve(ALICE, issuers=("bare",)), ("test",), False),
+        (attrs.evolve(ALICE, issuers=("test",)), ("bare",), False),
+        (attrs.evolve(ALICE, issuers=("test",)), (), True),
+        (attrs.evolve(ALICE, issuers=("*", "Test")), (), True),
+        (ALICE, ("*", "test"), True),
+        (attrs.evolve(ALICE, purpose=with_maker("", "kim")), ("test",), True),
+        (administrator_for("alice"), (), True),
+        (SERVER, (), True),
+    ],
+)
+async def test_restricted_issuer_needs_a_grant_by_name(caller, team_issuers, allowed):
+    async with open_world() as world:
+        restrict(world)
+        await world.services.teams.put("alice", Team(issuers=team_issuers))
+        choices = await world.services.request_choices.find(caller, any_owner=False)
+        with suppress(NameNotAllowed):
+            await world.certificates.request(caller, wish(domain="a.example"))
+        assert bool(domains_of(world, caller.username)) is allowed
+        assert ("test" in [issuer.name for issuer in choices.issuers]) is allowed
+
+
+async def test_certificate_from_before_the_restriction_renews_but_gains_no_name():
+    async with open_world() as world:
+        await world.certificates.request(ALICE, wish(domain="a.example"))
+        restrict(world)
+        await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="a.example"))
+        await world.certificates.update(ALICE, wish(domain="a.example", key_type="ec384"))
+        with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
+            await world.certificates.update(ALICE, wish(domain="a.example", san="admin.example"))
+        choices = await world.services.request_choices.find(ALICE, any_owner=False, current_issuer="test")
+        assert "test" in [issuer.name for issuer in choices.issuers]
+
+
+async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_after_a_move_there():
+    async with open_world(fallback={"private": MemoryCa()}) as world:
+        restrict(world, "private")
+        await world.certificates.request(ALICE, wish(name="web", domain="a.example"))
+        with pytest.raises(NameNotAllowed, match="'private' is restricted"):
+            await world.certificates.update(ALICE, wish(name="web", domain="a.example", issuer="private"))
+        await world.operations.start(OperationKind.MOVE, OperationParams(all=True, to="private"), "administrator")
+        with pytest.raises(NameNotAllowed, match="'private' is restricted"):
+            await world.certificates.update(ALICE, wish(name="web", domain="a.example", san="admin.example"))
+        updated = await world.certificates.update(ALICE, wish(name="web", domain="a.example", key_type="ec384"))
+        assert updated.certificate.moved_to == "private"
+        with pytest.raises(NameNotAllowed, match="'private' is restricted"):
+            await world.certificates.update(ALICE, wish(name="web", domain="a.example", san="admin.example"))
+
+
+async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
+    async with open_house() as house:
+        restrict(house.world)
+        assert "test" not in (await house.eab(await house.token()))["directories"]
+        response, problem = await (await house.registered()).order("www.example.com")
+        assert (response.status_code, problem["type"].rpartition(":")[2]) == (403, "unauthorized")
+        assert "add 'test' to the allowed issuers of the token" in problem["detail"]
+        await (await house.registered(issuers=("test",))).certificate("www.example.com")
+
+
+async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
+    async with open_world(fallback={"other": MemoryCa()}) as world:
+        await world.certificates.request(ALICE, wish(name="old", domain="old.example"))
+        await world.services.teams.put("alice", Team(names=("*.shop.example",)))
+        with pytest.raises(NameNotAllowed, match=r"may not have old\.example"):
+            await world.certificates.request(ALICE, wish(domain="old.example", issuer="other"))
+        with pytest.raises(NameNotAllowed, match=r"may not have old\.example"):
+            await world.certificates.update(ALICE, wish(name="old", domain="old.example", issuer="other"))
+
+
+@pytest.mark.parametrize("expired", [False, True])
+@pytest.mark.parametrize(
+    ("owner", "team"),
+    [
+        ("alice", Team(names=("b.example",))),
+        ("alice", Team(issuers=("bare",))),
+        ("alice", Team(most_certificates=1)),
+        ("pay", Team(guards=("a.example",))),
+    ],
+)
+async def test_restore_is_authorized_like_a_new_request(owner, team, expired):
+    clock = MovableClock()
+    async with open_world(clock=clock) as world:
+        deleted = (await world.certificates.request(ALICE, wish(domain="a.example"))).certificate.id
+        await world.certificates.request(ALICE, wish(domain="b.example"))
+        await world.removal.delete(deleted, revoke=False)
+        if expired:  # no readable copy of the deleted certificate is left
+            clock.at += timedelta(days=400)
+            await world.removal.revocations.run_once()
+            assert (await world.removal.deleted(deleted, ALICE.read_access)).stored is None
+        await world.services.teams.put(owner, team)
+        with pytest.raises(NameNotAllowed):
+            await world.removal.restore(deleted, ALICE)
+        await world.reconciler.run_once()
+        assert domains_of(world) == ["b.example"]
+        await world.services.teams.put(owner, Team())
+        await world.removal.restore(deleted, ALICE)
+        assert domains_of(world) == ["a.example", "b.example"]
+
+
+async def test_quota_counts_orders_in_progress():
+    ca_answers, refusals = trio.Event(), []
+
+    async def wait_for_ca(_step):
+        await ca_answers.wait()
+
+    async def request(domain):
+        try:
+            await world.certificates.request(ALICE, wish(domain=domain))
+        except NameNotAllowed as error:
+            refusals.append(str(error))
+
+    async with open_world(before=wait_for_ca) as world:
+        await world.services.teams.put("alice", Team(most_certificates=2))
+        async with trio.open_nursery() as nursery:
+            for number in range(8):
+                nursery.start_soon(request, f"n{number}.example")
+            await trio.testing.wait_all_tasks_blocked()
+            ca_answers.set()
+        assert len(domains_of(world)) == 2
+        assert len(refusals) == 6
+        assert "0 certificates and 2 in progress" in refusals[0]
+
+
+async def test_failed_order_frees_its_share_of_the_quota():
+    async def refuse_once(_step):
+        if failures:
+            raise failures.pop()
+
+    failures = [IssuanceFailed("the CA refuses")]
+    async with open_world(before=refuse_once) as world:
+        await world.services.teams.put("alice", Team(most_certificates=1))
+        with pytest.raises(IssuanceFailed):
+            await world.certificates.request(ALICE, wish(domain="a.example"))
+        await world.certificates.request(ALICE, wish(domain="b.example"))
+
+
+async def test_concurrent_transfers_and_restores_keep_to_the_quota():
+    async def restore(certificate_id):
+        with suppress(NameNotAllowed):
+            await world.removal.restore(certificate_id, BOB)
+
+    async with open_world() as world:
+        for number in range(6):
+            await world.certificates.request(BOB, wish(domain=f"n{number}.example"))
+        await world.services.teams.put("alice", Team(most_certificates=2))
+        await world.services.quick_changes.transfer(OperationParams(owners=("bob",), to="alice"), lambda *_: None)
+        assert len(domains_of(world)) == 2
+
+        deleted = [certificate.id for certificate in world.state.certificates.of("bob")]
+        for certificate_id in deleted:
+            await world.removal.delete(certificate_id, revoke=False)
+        await world.services.teams.put("bob", Team(most_certificates=2))
+        async with trio.open_nursery() as nursery:
+            for certificate_id in deleted:
+                nursery.start_soon(restore, certificate_id)
+        assert len(domains_of(world, "bob")) == 2
