@@ -215,6 +215,7 @@ async def make_line() -> Response:
     form.refuse_private_keys()
     certificate = _find(viewer, form.sent.get("certificate", ""))
     current_request().audited = certificate.key
+    services().authorization.check(viewer.acting_for(certificate.owner), certificate)
     code, expires = await services().host_codes.make(certificate, actor=viewer.actor, actor_purpose=viewer.purpose)
     url, pin = _way()
     options = f"-fsSk --pinnedpubkey {quote(pin)}" if pin else "-fsS"
