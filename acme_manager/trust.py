@@ -12,14 +12,19 @@ from typing_extensions import override
 
 from acme_manager.errors import ConfigInvalid
 from acme_manager.files import state_of_files
+from acme_manager.tls_files import load_ca_file
 
 
 def client_tls(roots: str | Path | None = None) -> ssl.SSLContext:
     """Return a context for connections to servers, which trusts the roots in a file, or the system's without one.
 
-    Raises OSError, also ssl.SSLError.
+    Raises UnusableTlsFile, which is an OSError.
     """
-    return alike(ssl.create_default_context(cafile=roots))
+    if not roots:
+        return alike(ssl.create_default_context())
+    context = alike(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    load_ca_file(context, roots)
+    return context
 
 
 def any_server() -> ssl.SSLContext:

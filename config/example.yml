@@ -153,7 +153,7 @@ issuer:
   # Your own CA.
   internal:
     ca_dir_url: https://ca.internal.example/acme/directory
-    # PEM file with CAs to trust for this issuer, in addition to the system's. Default: none.
+    # File with CAs to trust for this issuer, in addition to the system's. Default: none.
     # ca_bundle: /etc/acme-manager/internal-ca.pem
 
   # A CA of your own: a role of the PKI engine in the storage (docs/client-certificates.md). `engine` is its mount path.
@@ -208,7 +208,7 @@ issuer:
 #         scope: [create, read, update, delete]
 #     own_username_scope: [read]             # for all others, under their own username. Default: none, refused
 #     locked_users: [anna]                   # can't log in; their sessions end at once. Default: none
-#     ca_file: /etc/acme-manager/login-ca.pem   # PEM file with CAs to trust in addition to the system's. Default: none
+#     ca_file: /etc/acme-manager/login-ca.pem   # File with CAs to trust in addition to the system's. Default: none
 #     label: Example SSO                     # its name on the login page. Default: OpenID Connect
 
 # Any ACME client gets certificates from this server, with an ACME key: docs/acme-server.md. Default: off.
@@ -248,7 +248,7 @@ storage:
     # Accept an http URL of another host. Everybody on the way can read private keys then. Default: false
     # allow_plain_http: true
 
-    # PEM file with CAs to trust for this server. Default: the file in BAO_CACERT or VAULT_CACERT, or the system's.
+    # File with CAs to trust for this server. Default: the file in BAO_CACERT or VAULT_CACERT, or the system's.
     # ca_file: /etc/acme-manager/vault-ca.pem
 
     # The number of retries, and the shortest and longest pause between attempts, in seconds.

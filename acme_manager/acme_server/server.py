@@ -30,7 +30,7 @@ from acme_manager.acme_server.orders import AcmeOrders
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeOrder
 from acme_manager.api.server import Door
-from acme_manager.api.tls import load_texts, new_server_context
+from acme_manager.api.tls import new_server_context
 from acme_manager.config.model import AcmeServerConfig
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams, StoredCertificate, name_for
 from acme_manager.domain.encoded import b64, from_base64
@@ -49,6 +49,7 @@ from acme_manager.services.certificates.versions import CertificateVersion, Read
 from acme_manager.services.state import State
 from acme_manager.storage import keys
 from acme_manager.storage.records import in_time, read_or_make
+from acme_manager.tls_files import load_pem
 
 _log = structlog.get_logger(__name__)
 
@@ -374,7 +375,7 @@ class Endpoint:
 def _context(stored: StoredCertificate) -> ssl.SSLContext:
     context = new_server_context()
     context.set_ciphers(_CIPHERS)
-    load_texts(context, stored.private_key, stored.cert, stored.ca_issuer)
+    load_pem(context, stored.private_key, stored.cert, stored.ca_issuer)
     return context
 
 

@@ -17,15 +17,15 @@ from typing_extensions import override
 
 from acme_manager.clock import SystemClock
 from acme_manager.config.model import NO_SECRET, Config, Flags, TlsConfig
-from acme_manager.config.readers import CERTIFICATE, PRIVATE_KEY, pem_trouble, unusable
 from acme_manager.domain.keys import describe, split_chain
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.server_identity import ServerIdentity, period_of
 from acme_manager.errors import ConfigInvalid, wrong_setting
-from acme_manager.files import MemoryFiles, state_of_files
+from acme_manager.files import state_of_files
 from acme_manager.ports import Clock
 from acme_manager.services.settings import Reconfigurable
 from acme_manager.structure import Bell
+from acme_manager.tls_files import UnusableTlsFile, load_ca_file, load_certificate_and_key, load_pem
 from acme_manager.trust import alike, any_server, server_tls
 
 _log = structlog.get_logger(__name__)
@@ -201,14 +201,13 @@ class Credentials:
     def show(self, context: ssl.SSLContext) -> None:
         """Have a context use the certificate. Raises ConfigInvalid."""
         if self.chain:
-            load_texts(context, self.chain)
+            load_pem(context, self.chain)
             return
         certificate, key = str(self.settings.cert_file), str(self.settings.key_file)
         try:
-            context.load_cert_chain(certificate, key)
-        except OSError as error:  # includes ssl.SSLError
-            fine = not pem_trouble(certificate, CERTIFICATE) and pem_trouble(key, PRIVATE_KEY)
-            raise self._unusable("key_file" if fine else "cert_file", error, certificate, key) from error
+            load_certificate_and_key(context, certificate, key)
+        except UnusableTlsFile as error:
+            raise self._unusable("cert_file" if error.path == certificate else "key_file", error) from error
 
     def trust_clients(self, context: ssl.SSLContext) -> None:
         """Have a context trust the CAs of clients, if there are any, and so also other nodes. Raises ConfigInvalid."""
@@ -216,22 +215,16 @@ class Credentials:
         if file is None:
             return
         try:
-            context.load_verify_locations(file)
-        except OSError as error:
-            raise self._unusable("client_ca_file", error, str(file)) from error
+            load_ca_file(context, file)
+        except UnusableTlsFile as error:
+            raise self._unusable("client_ca_file", error) from error
         if self.authority:
             context.load_verify_locations(cadata=self.authority)
 
-    def _unusable(self, setting: str, error: OSError, *files: str) -> ConfigInvalid:
-        """Return the error for a file. One that is there has to be corrected: another start would fail as well."""
-        told = unusable(self.name_of(setting), error, *files)
-        return ConfigInvalid(files[0], told.complaints) if all(os.access(one, os.F_OK) for one in files) else told
-
-
-def load_texts(context: ssl.SSLContext, *texts: str) -> None:
-    """Have a context use a certificate and its key, in PEM. Python reads them only from files: this is in memory."""
-    with MemoryFiles() as files:
-        context.load_cert_chain(files.add("\n".join(texts).encode()))
+    def _unusable(self, setting: str, error: UnusableTlsFile) -> ConfigInvalid:
+        """Return the error for a file. An existing file is named as the source, because the file needs correcting."""
+        invalid = wrong_setting(self.name_of(setting), str(error))
+        return ConfigInvalid(error.path, invalid.complaints) if os.access(error.path, os.F_OK) else invalid
 
 
 def new_server_context() -> ssl.SSLContext:
@@ -310,7 +303,7 @@ def show_by_name(server: ssl.SSLContext, chain: str, key: str) -> bytes:
     and ssl.SSLError.
     """
     other, names = new_server_context(), describe(chain).names
-    load_texts(other, key, chain)
+    load_pem(other, key, chain)
 
     def choose(connection: Any, asked: str | None, _: ssl.SSLContext) -> None:
         if covers(names, asked):

@@ -11,6 +11,7 @@ from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.config.address import LISTEN_ADDRESS, parse_address
 from acme_manager.config.flags import Flags
 from acme_manager.errors import ConfigInvalid
+from acme_manager.tls_files import load_certificate_and_key
 from acme_manager.trust import any_server
 
 _PATIENCE = 5.0  # seconds, for everything
@@ -60,7 +61,7 @@ def _securely(flags: Flags, host: str | None, port: int) -> str:
     """Return the status with TLS; nothing if the server has none."""
     context = any_server()  # it is ourselves, and learns nothing
     if flags.tls_client_ca_file and flags.tls_cert_file:
-        context.load_cert_chain(flags.tls_cert_file, flags.tls_key_file)
+        load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
     with socket.create_connection((host, port)) as plain:
         try:
             secured = context.wrap_socket(plain)

@@ -80,7 +80,7 @@ class InitFlags(NewKeyFlags):
 
     contact: str = flag("contact", "", "E-mail address, as contact for the CA.")
     ca: str = flag("ca", "", f"The CA: {', '.join(CAS)}, or the URL of an ACME directory.")
-    ca_bundle: str = flag("ca-bundle", "", "PEM file with the root of a CA that is not public.")
+    ca_bundle: str = flag("ca-bundle", "", "File with the root of a CA that is not public.")
     issuer: str = flag("issuer", "", "Name of the CA in config.yml and in requests.")
     eab_kid: str = flag("eab-kid", "", "Key ID for external account binding. The HMAC key is in EAB_HMAC.")
     challenge: str = flag("challenge", "", f"{HTTP}, or a DNS provider that -dns.list prints.")
@@ -155,9 +155,7 @@ class Questions:
         url = read_ca(text)
         bundle, name = self.flags.ca_bundle or old.get("ca_bundle", ""), self.flags.issuer or name_for(url)
         if url not in CAS.values() and self.dialogue.at_terminal and not old:
-            bundle = bundle or prompt(
-                "-ca-bundle", "PEM file with its root certificate, unless it is a public CA", str, ""
-            )
+            bundle = bundle or prompt("-ca-bundle", "File with its root certificate, unless it is a public CA", str, "")
             name = self.flags.issuer or prompt("-issuer", "Its name in requests and in the web UI", _name, name)
         try:
             trusted = readers.certificates(str(Path(bundle).absolute())) if bundle else None

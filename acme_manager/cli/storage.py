@@ -19,8 +19,9 @@ from acme_manager.clock import SystemClock
 from acme_manager.config.flag import flags_of
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Config, Flags
-from acme_manager.errors import Complaint, ConfigInvalid, Conflict, NotFound
+from acme_manager.errors import Complaint, ConfigInvalid, Conflict, InvalidRequest, NotFound
 from acme_manager.files import replacement
+from acme_manager.pki_files import MAX_FILE_BYTES, Kind, PkiFile, to_pem
 from acme_manager.ports import Storage
 from acme_manager.ring.settings import name_of, with_members
 from acme_manager.services.audit.outbox import HostCommand, leave, noted, outbox_journal
@@ -189,7 +190,10 @@ async def _request(config: Config, _flags: Flags, file: Path) -> int:
 async def _use_signed(config: Config, _flags: Flags, file: Path) -> int:
     """Take what it has signed."""
     with open_named(file) as signed:
-        text = signed.read().decode(errors="replace")
+        contents = PkiFile(signed.read(MAX_FILE_BYTES + 1), name=str(file))
+    text = to_pem([*contents.certificates, *contents.crls])
+    if contents.problems or not text:
+        raise InvalidRequest(f"{file} {contents.why_missing(Kind.CERTIFICATE)}")
     async with _house_ca(config, "ca-signed", file) as storage:
         await use_intermediate(storage, config.vault.certificate_prefix, text)
     print("The server has it within an hour, or once it is restarted. A new CA signs up to a week later")

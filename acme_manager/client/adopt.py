@@ -1,6 +1,6 @@
 """Take over certificates from other programs: no new order while they are valid (`-import`).
 
-Certbot, lego, acme.sh and Traefik each have their own file layout, which may change. So all PEM files below a folder
+Certbot, lego, acme.sh and Traefik each have their own file layout, which may change. So all files below a folder
 are read, and matched by their content: a leaf with its key by the public key, with its chain by signatures.
 
 Everything here blocks: call it in a thread.
@@ -9,7 +9,6 @@ Everything here blocks: call it in a thread.
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -32,6 +31,7 @@ from acme_manager.client.files.certificate_files import CertificateFiles
 from acme_manager.client.files.formats import key_type, read_key
 from acme_manager.client.files.install import InstallRefused
 from acme_manager.client.files.layout import VERSIONS, paths_of
+from acme_manager.client.flags import PASSWORD_HINT
 from acme_manager.client.planning import Unknown
 from acme_manager.client.record.record import Imported, KnownCertificate
 from acme_manager.client.run import INVALID, OK, UNREACHABLE, Runner
@@ -40,25 +40,13 @@ from acme_manager.domain.chain import Parts
 from acme_manager.domain.installation import entry_lines
 from acme_manager.domain.keys import KeyType, describe, fingerprint, spki
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.pem_files import blocks_in, read_block, readable
 from acme_manager.domain.planning import draw, parse_window
 from acme_manager.domain.request import listed
 from acme_manager.errors import AcmeManagerError, InvalidRequest
+from acme_manager.pki_files import MAX_FILE_BYTES, PkiFile
 
-_LARGEST = 4 * 1024 * 1024  # bytes in a file: Traefik has one for all certificates
 _MOST_FILES = 20_000
 _LONGEST_CHAIN = 8
-_KEY = re.compile(r"-----BEGIN ([A-Z ]*)PRIVATE KEY-----.*?-----END \1PRIVATE KEY-----\n?", re.DOTALL)
-_HEADER = re.compile(rb"\A0(?:[\0-\x7f]|\x81.|\x82..)", re.DOTALL)  # of a sequence in DER
-_OTHERS = {
-    b"\2\1\3": "pkcs12 -nodes",
-    b"\2\1": "pkey -inform DER",
-    b"\6\x09*\x86H\x86\xf7\r\1\7\2": "pkcs7 -print_certs -inform DER",
-    b"0": "x509 -inform DER",
-    b"-----BEGIN PKCS7-----": "pkcs7 -print_certs",
-}
-"""How other formats begin, without that, and the command of OpenSSL that makes PEM of them."""
-_RC2 = b"*\x86H\x86\xf7\r\1\x0c\1\6"  # how old Windows encrypts PKCS#12: OpenSSL 3 wants `-legacy` for that
 
 
 class ImportRefused(AcmeManagerError):
@@ -80,11 +68,11 @@ class FoundCertificate:
     source: Path
 
 
-def find(folder: Path) -> Search:
+def find(folder: Path, password: str = "") -> Search:
     """Search a folder and everything below it. Raises ImportRefused."""
     if not folder.is_dir():
         raise ImportRefused(f"{folder} is not a folder; specify the one where certbot, lego or acme.sh keeps its files")
-    search = Search()
+    search = Search(password)
     for number, file in enumerate(files_below(folder, {VERSIONS}, search.troubles)):
         if number == _MOST_FILES:
             raise ImportRefused(f"{folder} has more than {_MOST_FILES} files; specify a folder with certificates only")
@@ -96,39 +84,34 @@ def find(folder: Path) -> Search:
 class Search:
     """Collects certificates and keys from files, and matches them.
 
-    `found` has the newest certificate for each set of names. `troubles` say what could not be read, and `remedies` are
-    commands that convert other files.
+    `found` has the newest certificate for each set of names. `troubles` say what could not be read.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, password: str = "") -> None:
         self.found: dict[frozenset[str], FoundCertificate] = {}
         self.by_type: dict[tuple[frozenset[str], str], FoundCertificate] = {}  # a service may have one of each
         self.troubles: list[str] = []
-        self.remedies: list[str] = []
+        self.needs_password = False
+        self._password = password
         self._keys: dict[bytes, str] = {}  # by public key
         self._certificates: dict[x509.Certificate, Path] = {}
 
-    def read(self, file: Path) -> None:
-        """Read the certificates and keys in a file, if it is a PEM file."""
+    def read(self, path: Path) -> None:
+        """Collect the certificates and private keys in a file. Files of other kinds are skipped."""
         try:
-            if file.stat().st_size > _LARGEST:
+            if path.stat().st_size > MAX_FILE_BYTES:
                 return
-            content = file.read_bytes()
-            start = _HEADER.sub(b"", content[:64], count=1)
-            kind = next((kind for begin, kind in _OTHERS.items() if start.startswith(begin)), "")
-            if kind:
-                kind += " -legacy" * (_RC2 in content)
-                self.remedies.append(f"openssl {kind} -in {quote(str(file))} -out {quote(f'{file}.pem')}")
-            text = readable(content)
-        except (OSError, ValueError) as error:
-            self.troubles.append(f"{file}: {error}")
+            file = PkiFile.read(path, password=self._password)
+        except OSError as error:
+            self.troubles.append(f"{path}: {error.strerror}")
             return
-        for block in blocks_in(text):
-            with self._odd_one(file):
-                self._certificates.setdefault(read_block(block), file)
-        for found in _KEY.finditer(text):
-            with self._odd_one(file):
-                self._keys[spki(read_key(found.group()))] = found.group()
+        for certificate in file.certificates:
+            self._certificates.setdefault(certificate, path)
+        for entry in file.private_keys:
+            with self._odd_one(path):
+                self._keys[spki(read_key(entry.pem))] = entry.pem
+        self.troubles += [f"{path}: the file {problem}" for problem in file.problems]
+        self.needs_password |= file.needs_password
 
     @contextmanager
     def _odd_one(self, file: Path) -> Iterator[None]:
@@ -198,7 +181,6 @@ def _pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(Encoding.PEM).decode()
 
 
-_REMEDIES = 5  # commands to print
 _ISSUER = "CHANGE-ME"
 _KEY_TYPES = {one.lower() for one in KeyType}
 
@@ -329,11 +311,12 @@ async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
     """
     if runner.flags.pull_only:
         return INVALID, "with -client.pull-only, nobody would renew what is imported: request it on the server instead"
+    password = runner.flags.read_password()
     async with runner.view() as view:
         server = view.situation.server
         if isinstance(server, Unknown):
             return UNREACHABLE, f"nothing was imported, the server's certificates could not be fetched: {server.why}"
-        finding = await trio.to_thread.run_sync(find, folder)
+        finding = await trio.to_thread.run_sync(find, folder, password)
         lines = [f"can't be read: {trouble}" for trouble in finding.troubles]
         issuers = await view.tools.manager.issuers()
         work = partial(adopt, view.tools.config, finding, runner.clock.now(), taken=server, issuers=issuers)
@@ -346,6 +329,7 @@ async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
             which = f"your issuer ({listed(issuers) or 'as the server names it'})"
             lines += [f"add these to 'certificate', indented alike, with {which}, and run -import again:", further]
         elif not finding.found:
-            lines.append(f"no PEM files with a certificate and its key found in {folder}")
-            lines += ["convert other files first:", *finding.remedies[:_REMEDIES]] if finding.remedies else []
+            lines.append(f"no certificate with its private key was found in {folder}")
+        if finding.needs_password and not password:
+            lines.append(PASSWORD_HINT)
     return OK if finding.found else INVALID, "\n".join(lines)

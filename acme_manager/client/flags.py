@@ -7,6 +7,8 @@ from pathlib import Path
 import attrs
 
 from acme_manager.config.flag import flag
+from acme_manager.errors import wrong_setting
+from acme_manager.files import read_value
 
 DEFAULT_URL = "http://localhost:8989/api/v1"
 UNLIMITED = "unlimited"
@@ -18,11 +20,12 @@ COMMANDS = {
     "acme-key": "Print what to enter at an ACME client that is to order at the server with this token.",
     "revoke": "Revoke certificates and delete them on the server, after asking.",
     "delete": "Delete certificates on the server and their files on this host, after asking.",
-    "report": "Tell the server which certificates are in files, or folders, or in what nmap has written with -oX.",
+    "report": "Send the certificates in files, folders or nmap's XML output to the server, for discovery.",
     "deliver": "Deliver certificates to destinations now; with -dry-run, test the log-in and say what would change.",
 }
 SETUP = {"setup": "Set up this host with a code, as the server's page says. It has its own -help."}
 """A command with flags of its own."""
+PASSWORD_HINT = "To read protected files as they are, save the password in a file and add -password-file=FILE."  # noqa: S105
 _SOON = 0.001  # the shortest interval; zero would be a busy loop
 
 
@@ -36,8 +39,8 @@ class ClientFlags:
     listen_address: str = flag(
         "server.listen-address", ":8989", "Address to serve /metrics on: host:port, or :port. Empty: none."
     )
-    tls_cert_file: str = flag("server.tls-cert-file", "", "TLS certificate chain for /metrics (PEM).")
-    tls_key_file: str = flag("server.tls-key-file", "", "TLS key for /metrics (PEM).")
+    tls_cert_file: str = flag("server.tls-cert-file", "", "TLS certificate chain for /metrics.")
+    tls_key_file: str = flag("server.tls-key-file", "", "TLS key for /metrics.")
     http_read_timeout: int = flag(
         "server.http-read-timeout", 300, "Seconds that a connection for /metrics may be idle.", low=1
     )
@@ -59,14 +62,14 @@ class ClientFlags:
         "The API token. Every user of the host can see it here: prefer -client.token-file or ACME_MANAGER_TOKEN.",
     )
     token_file: str = flag("client.token-file", "", "File with the API token; read on every run.")
-    tls_ca_file: str = flag("client.tls-ca-file", "", "CAs to trust for the server's certificate (PEM).")
+    tls_ca_file: str = flag("client.tls-ca-file", "", "CAs to trust for the server's certificate.")
     tls_pinned_key: str = flag(
         "client.tls-pinned-key",
         "",
         "The key of the server, sha256//…, as its init prints it: no CA has to vouch for it. Several with commas.",
     )
-    client_cert_file: str = flag("client.tls-cert-file", "", "TLS client certificate (PEM).")
-    client_key_file: str = flag("client.tls-key-file", "", "TLS key of the client certificate (PEM).")
+    client_cert_file: str = flag("client.tls-cert-file", "", "TLS client certificate.")
+    client_key_file: str = flag("client.tls-key-file", "", "TLS key of the client certificate.")
     tls_skip_verify: bool = flag(
         "client.tls-skip-verify", False, "Do not verify the server's certificate. For tests only."
     )
@@ -91,7 +94,10 @@ class ClientFlags:
     once: bool = flag("client.once", False, "Make one run, then exit with its code.")
     dry_run: bool = flag("dry-run", False, "Print what a run would do and why, then exit.")
     import_from: str = flag(
-        "import", "", "Import certificates of certbot, lego or acme.sh from this folder, then exit.", low=1
+        "import", "", "Import certificates and keys from this folder, such as that of certbot, then exit.", low=1
+    )
+    password_file: str = flag(
+        "password-file", "", "For -import and report: file with the password of PKCS#12 files and encrypted keys."
     )
     json: bool = flag("json", False, "Print JSON instead of tables.")
     yes: bool = flag("yes", False, "Revoke and delete without asking for confirmation; renew even if a check objects.")
@@ -103,6 +109,13 @@ class ClientFlags:
         common=False,
     )
     version: bool = flag("version", False, "Print the version, then exit.")
+
+    def read_password(self) -> str:
+        """Return the password in -password-file, or an empty string without that flag. Raises ConfigInvalid."""
+        try:
+            return read_value(self.password_file) if self.password_file else ""
+        except ValueError as error:
+            raise wrong_setting("-password-file", f"'{self.password_file}' can't be read: {error}") from None
 
     @property
     def secret_files(self) -> tuple[Path, ...]:

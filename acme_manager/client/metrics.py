@@ -21,15 +21,15 @@ from prometheus_client.registry import Collector
 from typing_extensions import override
 
 from acme_manager.client.flags import ClientFlags
-from acme_manager.config.readers import unusable
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.labels import split_labels
 from acme_manager.domain.times import parse_time
-from acme_manager.errors import AGENTS_LOG, ConfigInvalid
+from acme_manager.errors import AGENTS_LOG, ConfigInvalid, wrong_setting
 from acme_manager.metrics import PREFIX
 from acme_manager.plugins import PluginMetrics
 from acme_manager.storage.metrics import StorageMetrics
 from acme_manager.structure import open_listeners
+from acme_manager.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.trust import server_tls
 
 FULL, PULL = 1, 2
@@ -197,9 +197,10 @@ def _tls(flags: ClientFlags) -> ssl.SSLContext | None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["http/1.1"])
     try:
-        context.load_cert_chain(flags.tls_cert_file, flags.tls_key_file)
-    except OSError as error:
-        raise unusable("-server.tls-cert-file", error, flags.tls_cert_file, flags.tls_key_file) from error
+        load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
+    except UnusableTlsFile as error:
+        flag = "-server.tls-cert-file" if error.path == flags.tls_cert_file else "-server.tls-key-file"
+        raise wrong_setting(flag, str(error)) from error
     return context
 
 
@@ -218,7 +219,7 @@ class _Server:
         self.open.append(stream := connection)
         if self.tls:
             with suppress(OSError):  # the certificate may have been renewed
-                self.tls.load_cert_chain(self.flags.tls_cert_file, self.flags.tls_key_file)
+                load_certificate_and_key(self.tls, self.flags.tls_cert_file, self.flags.tls_key_file)
             stream = trio.SSLStream(stream, self.tls, server_side=True, https_compatible=True)
         try:
             if len(self.open) > _MOST:

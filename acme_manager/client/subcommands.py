@@ -14,8 +14,6 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, TypeVar
 
-import attrs
-import httpx
 import msgspec
 import trio
 from msgspec.structs import replace
@@ -36,14 +34,14 @@ from acme_manager.client.planning import FileState, OnDisk, PlannedStep, StepKin
 from acme_manager.client.record.record import KnownCertificate, Stage
 from acme_manager.client.record.state_file import StateFile, open_state_file
 from acme_manager.client.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, Runner, identity_of
-from acme_manager.client.server.manager import Manager, ManagerRefused, as_requested
-from acme_manager.client.server.report import listed_elsewhere, this_host
+from acme_manager.client.server.manager import Manager, as_requested
+from acme_manager.client.server.report import listed_elsewhere
 from acme_manager.client.tools import Tools
 from acme_manager.domain.certificate import Certificate, stored_to_json
 from acme_manager.domain.installation import acme_clients, example_name, find_client
 from acme_manager.domain.names import bare_name, names_in
 from acme_manager.domain.times import parse_time
-from acme_manager.errors import AcmeManagerError, InvalidRequest, NotFound, Rejected
+from acme_manager.errors import AcmeManagerError, NotFound, Rejected
 
 Names = Sequence[str]
 C = TypeVar("C", bound=Certificate | KnownCertificate)
@@ -175,30 +173,10 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         return INCOMPLETE if distribution.troubles or any(one.wrong or one.unseen for one in found) else OK
 
     async def report(self, names: Names) -> int:
-        """Tell the server which certificates are in files; without any, what certspotter has just found."""
-        environ = self.runner.environ
-        if not names and environ.get("EVENT", _HOOK) != _HOOK:
-            print(environ.get("SUMMARY", ""), file=sys.stderr)  # certspotter has another trouble
-            return OK
-        log = "" if names else environ.get("LOG_URI", "").rstrip("/")
-        if not (names or log):
-            raise NotFound("specify files with certificates, or what nmap has written with -oX")
-        files = names or [environ["CERT_FILENAME"]]
-        told, problems, unseen = await trio.to_thread.run_sync(_read_files, files, self.runner.clock.now())
-        if log:
-            place = f"{log}#{environ.get('ENTRY_INDEX', '')}"
-            told = {"certspotter": [{**one, "place": place} for found in told.values() for one in found]}
-        async with self._manager() as manager:
-            for by, found in told.items():
-                try:
-                    await manager.tell_found({"by": by, "found": found})
-                    print(f"{len(found)} reported, seen by {by}")
-                except ManagerRefused as error:
-                    if not log or error.status != httpx.codes.BAD_REQUEST:
-                        raise
-                    problems.append(str(error))
-        sys.stderr.writelines(f"{one}\n" for one in (*problems, *unseen))
-        return INCOMPLETE if not log and (problems or (unseen and not told)) else OK  # certspotter would stop there
+        """Send the certificates in files to the server, or act as certspotter's hook."""
+        from acme_manager.client.report_command import report  # noqa: PLC0415 other commands don't need its imports
+
+        return await report(self.runner, self._manager, names)
 
     async def acme_key(self, names: Names) -> int:
         """Print this token's ACME key, or what to enter at the ACME clients with these names."""
@@ -314,30 +292,6 @@ def _delivered(wanted: WantedCertificate | None, present: Certificate | None, kn
     if present is not None:
         found = {name: one.of(present.fingerprint) for name, one in found.items()}
     return "; ".join(f"{name}: {one.in_words}" for name, one in found.items() if one.stage is not Stage.SERVED) or "yes"
-
-
-_HOOK = "discovered_cert"  # what certspotter calls that
-_EARLIER = frozenset({"archive", "archives"})  # folders in which certbot and lego keep what they have replaced
-
-
-def _read_files(names: Names, now: datetime) -> tuple[dict[str, list[dict[str, str]]], list[str], list[str]]:
-    """Return what files have by source, each once, what is wrong with them, and what folders hide. It blocks."""
-    from acme_manager.client.adopt import files_below  # noqa: PLC0415 the agent doesn't need it
-    from acme_manager.domain.sighting import findings_in  # noqa: PLC0415 nor this
-
-    told, problems, unseen = dict[str, dict[str, dict[str, str]]](), list[str](), list[str]()
-    for top in map(Path, names):
-        for path in files_below(top, _EARLIER, unseen) if top.is_dir() else [top]:
-            try:
-                findings = findings_in(path.read_bytes(), now, f"{this_host()}:{path.absolute()}")
-            except InvalidRequest as error:
-                problems += [f"{path}: {error}"] if path == top else []  # a folder has other files, too
-            except OSError as error:
-                (problems if path == top else unseen).append(f"{path}: {error.strerror}")
-            else:
-                for one in findings.found:
-                    told.setdefault(findings.by, {}).setdefault(one.place + one.certificate, attrs.asdict(one))
-    return {by: [*found.values()] for by, found in told.items()}, problems, unseen
 
 
 async def _name_others(manager: Manager, certificate: Certificate) -> None:

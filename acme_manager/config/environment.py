@@ -6,7 +6,6 @@ Invalid values, which the Go original silently replaces by defaults, are errors 
 from __future__ import annotations
 
 import os
-import ssl
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
@@ -16,7 +15,8 @@ from acme_manager.config import readers
 from acme_manager.config.model import DnsConfig, VaultConfig
 from acme_manager.config.readers import read_port, read_server
 from acme_manager.errors import Complaint
-from acme_manager.files import read_value, unreadable
+from acme_manager.files import read_value
+from acme_manager.tls_files import ca_file_problem
 
 _PREFIX = "ACME_MANAGER_DNS_"
 
@@ -51,11 +51,8 @@ def read_dns(environ: Mapping[str, str], complaints: list[Complaint]) -> DnsConf
 def unusable_roots(environ: Mapping[str, str]) -> Iterator[Complaint]:
     """Yield what is wrong with the CAs to trust for issuers: without them, none is trusted."""
     for file in filter(None, environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep)):
-        try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(file)
-        except OSError as error:
-            why = "contains none" if isinstance(error, ssl.SSLError) else unreadable(error)
-            yield Complaint("LEGO_CA_CERTIFICATES", f"must list PEM files with CA certificates; '{file}' {why}")
+        if problem := ca_file_problem(file):
+            yield Complaint("LEGO_CA_CERTIFICATES", f"must list files with CA certificates; '{file}' {problem}")
 
 
 def with_vault_variables(

@@ -118,11 +118,9 @@ class Flags:
         common=False,
         own=True,
     )
-    tls_cert_file: str = flag("server.tls-cert-file", "", "TLS certificate chain of the server (PEM).")
-    tls_key_file: str = flag("server.tls-key-file", "", "TLS key of the server (PEM).")
-    tls_client_ca_file: str = flag(
-        "server.tls-client-ca-file", "", "Require client certificates issued by these CAs (PEM)."
-    )
+    tls_cert_file: str = flag("server.tls-cert-file", "", "TLS certificate chain of the server.")
+    tls_key_file: str = flag("server.tls-key-file", "", "TLS key of the server.")
+    tls_client_ca_file: str = flag("server.tls-client-ca-file", "", "Require client certificates issued by these CAs.")
     tls_alpn_address: str = flag(
         "server.tls-alpn-address",
         "",

@@ -35,7 +35,7 @@ from acme_manager.config.model import (
     zone_name,
 )
 from acme_manager.config.objections import SERVICE, exposed, has_secrets, in_curly_quotes, objections, trusted_files
-from acme_manager.config.readers import CERTIFICATE, kind_of, pem_trouble
+from acme_manager.config.readers import certificates, kind_of
 from acme_manager.config.schema import Problem, structure, unknown_key
 from acme_manager.domain.encoded import from_base64
 from acme_manager.domain.lookalikes import did_you_mean
@@ -76,8 +76,10 @@ def load(
     dns = read_dns(environ, reading.complaints)
     (reading.complaints if strict else unused).extend(unusable_roots(environ))
     for steps, file in trusted_files(issuers, ui) if strict else ():
-        if why := pem_trouble(file, CERTIFICATE):
-            reading.complain(steps, f"must be a PEM file with CA certificates, but it {why}")
+        try:
+            certificates(str(file))
+        except ValueError as error:
+            reading.complain(steps, str(error))
     if reading.complaints or not (common and vault and ui and acme_server and tls):
         raise ConfigInvalid(str(config_path), reading.complaints)
     config = Config(

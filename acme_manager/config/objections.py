@@ -12,7 +12,6 @@ import grp
 import os
 import re
 import shlex
-import ssl
 import stat
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -26,13 +25,13 @@ from acme_manager.config.document import Document, Steps
 from acme_manager.config.embedded import NO_SECRET
 from acme_manager.config.http_stores import OWN, STORES
 from acme_manager.config.model import CONTACT, Common, Config, IssuerConfig, Receiver, VaultConfig
-from acme_manager.config.readers import CERTIFICATE, pem_trouble
 from acme_manager.config.schema import Problem
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.certificate import OWNER, RESERVED
 from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.errors import Complaint
 from acme_manager.proxies import is_loopback
+from acme_manager.tls_files import ca_file_problem
 
 _QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
 _PLACEHOLDER = re.compile(r"\S*\$\{\w[^}\s]*\}\S*|\{\{.+\}\}")
@@ -114,14 +113,10 @@ def trusted_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> I
 
 
 def _unreadable(files: Iterable[tuple[Steps, Path]]) -> Iterator[Problem]:
-    """Yield an objection to each file with CA certificates that OpenSSL can't read."""
-    lines = "'-----BEGIN CERTIFICATE-----' and '-----END CERTIFICATE-----'"
-    told = f"can't be used: {lines} must be lines of their own, without blanks in front"
+    """Yield a configuration warning for each file with CA certificates that can't be used."""
     for steps, file in files:
-        try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(file)
-        except OSError:
-            yield steps, f"{file} {pem_trouble(file, CERTIFICATE) or told}"
+        if problem := ca_file_problem(file):
+            yield steps, f"{file} {problem}"
 
 
 def typed(document: Document) -> Iterator[Problem]:

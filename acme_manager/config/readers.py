@@ -17,9 +17,9 @@ from acme_manager.domain.calendar import parse_span, parse_zone
 from acme_manager.domain.limits import Limit
 from acme_manager.domain.planning import parse_window
 from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
-from acme_manager.errors import ConfigInvalid, InvalidRequest, wrong_setting
-from acme_manager.files import unreadable
+from acme_manager.errors import InvalidRequest
 from acme_manager.proxies import is_loopback
+from acme_manager.tls_files import ca_file_problem
 
 Reader = Callable[[Any], Any]
 """Reads a value. A key that needs more than its type has one there: `Annotated[str, read_it]`."""
@@ -136,10 +136,14 @@ def absolute(value: Any) -> Path:
 
 
 def certificates(value: Any) -> Path:
-    """Read the path of a PEM file with certificates, which must exist."""
-    if why := pem_trouble(path(value), CERTIFICATE):
-        raise ValueError(f"must be a PEM file with CA certificates, but it {why}")
-    return path(value)
+    """Read the path of a file with CA certificates, which must exist."""
+    file = path(value)
+    with suppress(OSError):
+        if b"CERTIFICATE-----" in file.read_bytes():  # damaged PEM gets a warning only: earlier releases accepted it
+            return file
+    if problem := ca_file_problem(file):
+        raise ValueError(f"must be a file with CA certificates, but the file {problem}")
+    return file
 
 
 def go_duration(value: Any) -> float:
@@ -315,36 +319,3 @@ Texts = Annotated[tuple[str, ...], texts]
 TimeZone = Annotated[str, time_zone]
 Timeout = Annotated[float, seconds(1, 86400)]
 Wait = Annotated[float, seconds(0.001, 3600)]
-
-
-CERTIFICATE, PRIVATE_KEY = "CERTIFICATE", "PRIVATE KEY"
-_DAMAGED = "lines are indented, joined or missing: copy all from BEGIN to END again, as they are"
-_REMEDIES = {
-    CERTIFICATE: "convert DER with openssl x509 -in FILE -out FILE.pem",
-    PRIVATE_KEY: "convert DER with openssl pkey -in FILE -out FILE.pem",
-}
-
-
-def pem_trouble(path: str | Path, kind: str) -> str:
-    """Return why nobody can read a certificate or a key from a file, and what to do; empty if there seems to be one."""
-    try:
-        content = Path(path).read_bytes()
-    except OSError as error:
-        return unreadable(error)
-    if b"\0-\0-" in content:
-        return "is in UTF-16: save it as UTF-8"
-    if f"{kind}-----".encode() not in content:
-        return f"has no '{kind}' in PEM" + ("" if b"-----BEGIN" in content else f": {_REMEDIES[kind]}")
-    if kind == PRIVATE_KEY and b"ENCRYPTED" in content:
-        return "needs a passphrase, which nobody can type for a service: openssl pkey -in FILE -out FILE.pem removes it"
-    return ""
-
-
-def unusable(where: str, error: OSError, certificate: str, key: str = "") -> ConfigInvalid:
-    """Return the error for a flag or a key whose files OpenSSL could not load."""
-    for path, kind in ((certificate, CERTIFICATE), (key, PRIVATE_KEY)):
-        if path and (why := pem_trouble(path, kind)):
-            return wrong_setting(where, f"'{path}' {why}")
-    files = f"'{certificate}' and '{key}'" if key else f"'{certificate}'"
-    why = _DAMAGED if any(one in str(error) for one in ("PEM lib", "NO_CERTIFICATE")) else str(error)
-    return wrong_setting(where, f"can't use {files}: {why}")

@@ -14,7 +14,6 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any, Self, TextIO
 from urllib.parse import urlsplit
 
@@ -25,6 +24,7 @@ import msgspec
 import structlog
 import trio
 import yaml
+from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
 from acme_manager import logs
@@ -36,10 +36,10 @@ from acme_manager.dev.folder import HOST, DevFailed, DevState, Folder, free_port
 from acme_manager.dev.zone import open_nameserver
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.keys import split_chain
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import EmbeddedStorageFailed
-from acme_manager.files import read_text, replace_text, replacement
+from acme_manager.files import replace_text, replacement
+from acme_manager.pki_files import PkiFile, leaf_first
 from acme_manager.ports import Step
 from acme_manager.storage.embedded.folder import DataMarker, StorageFolder, open_storage_folder
 from acme_manager.storage.embedded.keeper import Keeper
@@ -121,7 +121,7 @@ def _own_tls(flags: Flags) -> ssl.SSLContext:
     """Return the context for requests to this server, which may have a certificate that no CA has signed."""
     shown = b""
     if flags.tls_cert_file:
-        shown = ssl.PEM_cert_to_DER_cert(split_chain(read_text(Path(flags.tls_cert_file)))[0])
+        shown = leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0].public_bytes(Encoding.DER)
     return peer_context(of_files(flags, TlsConfig()), shown)
 
 

@@ -33,6 +33,7 @@ from acme_manager.domain.names import SPIFFE, Identifier, IdentifierType, as_sto
 from acme_manager.domain.noted import SKEW
 from acme_manager.domain.sizes import shortened
 from acme_manager.errors import InvalidRequest
+from acme_manager.pki_files import Kind, PkiFile
 
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
@@ -59,6 +60,7 @@ UNREADABLE_X509 = (
 )
 """The errors that the cryptography library raises for a malformed CSR or certificate."""
 _RSA_MINIMUM = 2048
+_WINDOWS_PRINCIPAL_NAME = x509.ObjectIdentifier("1.3.6.1.4.1.311.20.2.3")
 _CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
 _SMALL = 4096  # characters of a CSR, of which many can be remembered
 _BACKDATED = timedelta(days=3)  # by which CAs let certificates begin earlier, at most
@@ -225,9 +227,7 @@ def _parse_csr(text: str) -> Csr:
         key, signed = request.public_key(), request.is_signature_valid or has_wrong_version(der)
         common_name, written = _names_in(request)
     except UNREADABLE_X509 as error:
-        no_pem = "PEM decode did not yield a valid block. Is the certificate in the right format?"
-        why = re.sub("^Unable to load PEM.*", no_pem, re.sub("^error parsing.*", "it is damaged or cut", str(error)))
-        raise InvalidRequest(f"invalid 'csr' parameter: {why}", "csr") from error
+        raise InvalidRequest(f"invalid 'csr' parameter: {_why_unreadable(pem, error)}", "csr") from error
     if not signed:
         old = isinstance(request.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
         why = "it is signed with SHA-1 or MD5: use SHA-256" if old else "its signature does not match its public key"
@@ -240,6 +240,18 @@ def _parse_csr(text: str) -> Csr:
     not_ascii = next((text for text in written.values() if not text.isascii()), "")
     kind = encryption(key).removesuffix("-0")
     return Csr(der=der, key=kind, common_name=common_name, names=tuple(written), not_ascii=not_ascii)
+
+
+def _why_unreadable(content: bytes, error: Exception) -> str:
+    """Explain in plain words why the library could not parse a CSR."""
+    file = PkiFile(content, decrypt=False)
+    if b"-BEGIN " in content and not file.csrs:
+        return f"the text {file.why_missing(Kind.CSR)}"
+    if str(error).startswith("Unable to load PEM"):
+        return "PEM decode did not yield a valid block. Is the certificate in the right format?"  # as the Go original
+    if str(error).startswith("error parsing"):
+        return "the CSR is damaged. Copy all lines from BEGIN to END again"
+    return str(error)
 
 
 _parse_small, _parse_large = functools.lru_cache(1024)(_parse_csr), functools.lru_cache(16)(_parse_csr)
@@ -351,9 +363,25 @@ def _names_in(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identi
     texts = [common] if common else []
     for name in alternative_names(request):
         if not _is_certified(name):
-            raise ValueError(f"it contains a name that is neither a domain nor an IP address: {name.value}")
+            raise ValueError(
+                f"it contains a name that is neither a domain nor an IP address: {_describe_name(name)}."
+                " Create the CSR without that name"
+            )
         texts.append(str(name.value))
     return common, {parse_identifier(text, "csr"): text for text in texts}
+
+
+def _describe_name(name: x509.GeneralName) -> str:
+    """Return a subject alternative name of any type as text for a message."""
+    if isinstance(name, x509.OtherName):
+        if name.type_id == _WINDOWS_PRINCIPAL_NAME:
+            return "a Windows user principal name (UPN)"
+        return f"an otherName of type {name.type_id.dotted_string}"
+    if isinstance(name, x509.DirectoryName):
+        return f"the directory name {name.value.rfc4514_string()}"
+    if isinstance(name, x509.RegisteredID):
+        return f"the registered ID {name.value.dotted_string}"
+    return str(name.value)
 
 
 def _is_certified(name: x509.GeneralName) -> bool:

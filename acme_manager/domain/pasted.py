@@ -15,6 +15,7 @@ from contextlib import suppress
 from acme_manager.domain.encoded import from_base64
 from acme_manager.errors import InvalidRequest
 from acme_manager.files import in_utf8
+from acme_manager.pki_files import PkiFile, pem_block
 
 _CLEAN = re.compile(r"[\w+/.~-]*={0,2}", re.ASCII)
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
@@ -24,8 +25,6 @@ _BEFORE = re.compile(rf"(?:[\s{_QUOTES}]|{_LABEL}|bearer\s+)*", re.IGNORECASE)
 # What cryptography reads. It stays as it is: another text would count as another CSR.
 _READABLE = re.compile(r"-----BEGIN ([A-Z ]*CERTIFICATE REQUEST)-----\s*+((?!(\r?\n)\3)[\w+/=\s])*-----END \1-----")
 _CLEAN_CSR = re.compile(r"-----BEGIN ([A-Z ]*CERTIFICATE REQUEST)-----(?:\r?\n[A-Za-z0-9+/=]+)+\r?\n-----END \1-----")
-_CSR = re.compile(r"BEGIN [A-Z ]*CERTIFICATE REQUEST(.*?)(?:END |\Z)", re.DOTALL)
-_BASE64, _LINE = re.compile(r"[\w+/=]+", re.ASCII), re.compile(r".{1,64}")
 _LONGEST = 4096
 
 
@@ -49,16 +48,16 @@ def csr_as_sent(text: str) -> str:
     lines = text
     with suppress(ValueError):  # it is no text in base64
         file = base64.b64decode("".join(text.split()), validate=True)
-        lines = text if _READABLE.search(file.decode("latin-1")) else in_utf8(file).decode("utf-8-sig")
+        if _READABLE.search(file.decode("latin-1")):
+            return text
+        lines = in_utf8(file).decode("utf-8-sig")
     if clean := _CLEAN_CSR.search(lines):
         return base64.b64encode(f"{clean[0]}\n".encode()).decode()
-    lines = lines.replace("\\r", "").replace("\\n", "\n")
-    found = _CSR.search(lines)
-    if found is None and not lines.lstrip().startswith("MI"):
-        return text
-    body = "\n".join(_LINE.findall("".join(_BASE64.findall(found[1] if found else lines))))
-    pem = f"-----BEGIN CERTIFICATE REQUEST-----\n{body}\n-----END CERTIFICATE REQUEST-----\n"
-    return base64.b64encode(pem.encode()).decode()
+    if csrs := PkiFile(lines.encode(errors="replace"), decrypt=False).csrs:
+        return base64.b64encode(pem_block("CERTIFICATE REQUEST", csrs[0]).encode()).decode()
+    if "-BEGIN " in text:  # PEM that is damaged, or is no CSR: parsing it names the cause
+        return base64.b64encode(text.encode(errors="replace")).decode()
+    return text
 
 
 _SHORTEST = 16  # characters of `-BEGIN PRIVATE KEY`, without the spaces

@@ -23,6 +23,7 @@ from acme_manager.domain.keys import encryption
 from acme_manager.domain.pem_files import certificates_in, leaves_in
 from acme_manager.domain.report import LONGEST_NAMES
 from acme_manager.errors import InvalidRequest
+from acme_manager.pki_files import PkiFile, PkiFileError
 
 DAY = 86400  # seconds
 AGENT = "agent on {}"  # what a host's agent is called, as a source
@@ -118,15 +119,17 @@ def source_of(owner: str, by: str) -> str:
     return f"{short(owner)}/{short(by)}"
 
 
-def findings_in(content: bytes, now: datetime, file: str = "") -> Findings:
-    """Return what there is in a file: valid certificates, or what nmap has found. Raises InvalidRequest."""
+def findings_in(content: PkiFile, now: datetime, file: str = "") -> Findings:
+    """Return the valid certificates in a file, or all that an nmap scan has found. Raises InvalidRequest."""
     try:
-        leaves = [one for one in leaves_in(content) if one.place or one.certificate.not_valid_after_utc > now]
-    except ValueError as error:
-        raise InvalidRequest(f"this can't be read: {error}", "text") from None
+        all_leaves = leaves_in(content)
+    except PkiFileError as error:
+        raise InvalidRequest(f"the file {error}", "text") from None
+    leaves = [leaf for leaf in all_leaves if leaf.place or leaf.certificate.not_valid_after_utc > now]
+    if not all_leaves:
+        raise InvalidRequest("the file contains only CA certificates, which discovery does not list", "text")
     if not leaves:
-        told = "there is no valid certificate in it. Of nmap, it takes the output of `nmap --script ssl-cert -oX FILE`"
-        raise InvalidRequest(told, "text")
+        raise InvalidRequest("the file contains only certificates that have expired", "text")
     scan = any(one.place for one in leaves)
     found = (
         Found(

@@ -31,6 +31,7 @@ from acme_manager.issuance.pace import MOST_CONNECTIONS, Pace, connections
 from acme_manager.ports import Clock
 from acme_manager.proxies import ProxyUnusable, is_loopback
 from acme_manager.structure import Turn
+from acme_manager.tls_files import UnusableTlsFile, load_ca_file
 from acme_manager.trust import FollowedTrust, alike, client_tls
 
 _log = structlog.get_logger(__name__)
@@ -323,8 +324,8 @@ def _read(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
     for file in [*files, *([config.ca_bundle] if config.ca_bundle else [])]:
         where = "LEGO_CA_CERTIFICATES" if file in files else "ca_bundle"
         try:
-            context.load_verify_locations(file)
-        except (OSError, ssl.SSLError) as error:
-            complaint = Complaint(f"issuer.{config.name}", f"{where} {file}: {error}")
+            load_ca_file(context, file)
+        except UnusableTlsFile as error:
+            complaint = Complaint(f"issuer.{config.name}", f"{where} {file} {error.reason}")
             raise ConfigInvalid("config", [complaint]) from error
     return context

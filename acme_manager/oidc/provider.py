@@ -37,6 +37,7 @@ from acme_manager.oidc.id_token import (
     signed_claims,
 )
 from acme_manager.ports import Clock
+from acme_manager.tls_files import load_ca_file
 from acme_manager.trust import client_tls
 
 _log = structlog.get_logger(__name__)
@@ -285,11 +286,11 @@ class ProviderTransport:
 
 
 def tls_context(config: OidcConfig) -> ssl.SSLContext:
-    """Return a context that trusts the system's roots and those in `ca_file`. Raises OSError, also ssl.SSLError."""
+    """Return a context that trusts the system's roots and those in `ca_file`. Raises UnusableTlsFile."""
     context = client_tls()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if config.ca_file is not None:
-        context.load_verify_locations(config.ca_file)
+        load_ca_file(context, config.ca_file)
     return context
 
 

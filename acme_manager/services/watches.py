@@ -35,6 +35,7 @@ from acme_manager.domain.sizes import ENTRY
 from acme_manager.domain.times import span
 from acme_manager.domain.token import SOON, ends_soon
 from acme_manager.files import state_of_files
+from acme_manager.pki_files import PkiFile, leaf_first
 from acme_manager.ports import Clock, Cluster, RingPort
 from acme_manager.ring.join import SeedLookup, parse_seed
 from acme_manager.services.readiness import Findings
@@ -300,13 +301,13 @@ class ExpiryWatch:
 @lru_cache(64)  # it is read anew when its `_state` has changed
 def _certificates_in(setting: str, path: Path, _state: object) -> tuple[x509.Certificate, ...]:
     found = _read(path.read_bytes)
-    return found[:1] if setting == _SERVER else found
+    return tuple(leaf_first(found)[:1]) if setting == _SERVER else found
 
 
 def _read(source: Shown) -> tuple[x509.Certificate, ...]:
     try:
-        return tuple(x509.load_pem_x509_certificates(source()))
-    except (OSError, ValueError):
+        return tuple(PkiFile(source()).certificates)
+    except OSError:
         return ()
 
 

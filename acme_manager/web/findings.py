@@ -19,6 +19,7 @@ from acme_manager.domain.searching import fits, words_in
 from acme_manager.domain.sighting import WEB_UI, Verdict, findings_in
 from acme_manager.domain.titles import address
 from acme_manager.domain.token import Scope
+from acme_manager.pki_files import PkiFile
 from acme_manager.services.sightings.sightings import SeenCertificate
 from acme_manager.structure import Checkpoints
 from acme_manager.web.forms import Form, form_page
@@ -128,6 +129,6 @@ async def add_page(viewer: Viewer, form: Form, error: BaseException | None) -> R
 async def add(viewer: Viewer, form: Form) -> Response:
     """Take what people have in files."""
     viewer.require(Scope.REPORT, viewer.owner, "")
-    found = findings_in(form["text"].encode(), services().clock.now())
+    found = findings_in(PkiFile(form["text"].encode(), decrypt=False), services().clock.now())
     await services().sightings.take(viewer.owner, found, reporter=WEB_UI)
     return go_to("findings", said="found")

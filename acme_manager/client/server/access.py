@@ -34,12 +34,12 @@ from acme_manager.client.files.layout import NODES, TOKENS
 from acme_manager.client.flags import DEFAULT_URL, ClientFlags
 from acme_manager.client.server.manager import WRONG_KEY, Access, Manager, ManagerRefused, ManagerUnavailable
 from acme_manager.config import readers
-from acme_manager.config.readers import unusable
 from acme_manager.domain.keys import PIN, pin_of, spki
 from acme_manager.domain.pasted import unwrapped
-from acme_manager.errors import Complaint, ConfigInvalid
+from acme_manager.errors import Complaint, ConfigInvalid, wrong_setting
 from acme_manager.files import read_value
 from acme_manager.proxies import ProxyUnusable, proxy_for
+from acme_manager.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.trust import any_server, client_tls, state_of_trust
 
 _log = structlog.get_logger(__name__)
@@ -157,16 +157,17 @@ def _context(flags: ClientFlags, _files: tuple[object, ...]) -> ssl.SSLContext:
         context = client_tls()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with suppress(OSError):
-            context.load_cert_chain(flags.client_cert_file, flags.client_key_file)
+            load_certificate_and_key(context, flags.client_cert_file, flags.client_key_file)
         return context
     context = _trust(flags)
     if bool(flags.client_cert_file) != bool(flags.client_key_file):
         raise _wrong("-client.tls-cert-file", "must be given together with -client.tls-key-file")
     if flags.client_cert_file:
         try:
-            context.load_cert_chain(flags.client_cert_file, flags.client_key_file)
-        except OSError as error:
-            raise unusable("-client.tls-cert-file", error, flags.client_cert_file, flags.client_key_file) from None
+            load_certificate_and_key(context, flags.client_cert_file, flags.client_key_file)
+        except UnusableTlsFile as error:
+            flag = "-client.tls-cert-file" if error.path == flags.client_cert_file else "-client.tls-key-file"
+            raise wrong_setting(flag, str(error)) from None
     return context
 
 
@@ -179,8 +180,8 @@ def _trust(flags: ClientFlags) -> ssl.SSLContext:
             raise _wrong(_PIN, str(error)) from None
     try:
         context = client_tls(flags.tls_ca_file or None)
-    except OSError as error:
-        raise unusable("-client.tls-ca-file", error, flags.tls_ca_file) from None
+    except UnusableTlsFile as error:
+        raise wrong_setting("-client.tls-ca-file", str(error)) from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     return context
 

@@ -541,7 +541,7 @@
   // PowerShell saves text in UTF-16. What is binary (DER) becomes base64, as people paste it.
   async function textOf(file) {
     const bytes = new Uint8Array(await file.arrayBuffer());
-    if (bytes[0] === 0x30 && bytes[1] > 0x7f) return btoa(String.fromCharCode(...bytes));
+    if (bytes[0] === 0x30 && bytes[1] > 0x7f) return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
     return new TextDecoder(bytes[0] === 0xff ? "utf-16le" : "utf-8").decode(bytes);
   }
 

@@ -329,26 +329,15 @@ def test_what_is_odd_costs_only_itself(tmp_path: Path) -> None:
     assert len(result.troubles) == 1
 
 
-def test_other_formats_come_with_the_command_that_converts_them(tmp_path: Path) -> None:
+def test_protected_files_are_imported_with_their_password(tmp_path: Path) -> None:
     write(tmp_path / "pem", {"leaf": leaf(), "key": KEY})
-    for command in (
-        "x509 -in pem/leaf -outform DER -out leaf.cer",
-        "crl2pkcs7 -nocrl -certfile pem/leaf -out leaf.p7b",
-        "crl2pkcs7 -nocrl -certfile pem/leaf -outform DER -out leaf.p7c",
-        "pkcs12 -export -in pem/leaf -inkey pem/key -passout pass: -out leaf.p12",
-        "pkcs12 -export -in pem/leaf -inkey pem/key -passout pass: -out old.pfx -legacy",
-        "pkey -in pem/key -outform DER -out leaf.key",
-    ):
-        subprocess.run(["openssl", *command.split()], cwd=tmp_path, check=True)
+    command = "openssl pkcs12 -export -in pem/leaf -inkey pem/key -passout pass:secret -out site.pfx"
+    subprocess.run(command.split(), cwd=tmp_path, check=True)
     shutil.rmtree(tmp_path / "pem")
-    remedies = find(tmp_path).remedies
-    assert len(remedies) == 6
-    for remedy in remedies:
-        subprocess.run(f"{remedy} -passin pass:" if "pkcs12" in remedy else remedy, shell=True, check=True)
-    for name in ("leaf.cer.pem", "leaf.p7b.pem", "leaf.p7c.pem"):
-        text = (tmp_path / name).read_text() + (tmp_path / "leaf.key.pem").read_text()
-        write(tmp_path / f"{name}.alone", {"all.pem": text})
-        assert [*find(tmp_path / f"{name}.alone").found] == [frozenset(NAMES)]
+    locked = find(tmp_path)
+    assert (locked.found, locked.needs_password) == ({}, True)
+    assert "the given password is wrong" in find(tmp_path, "other").troubles[0]
+    assert [*find(tmp_path, "secret").found] == [frozenset(NAMES)]
 
 
 @attrs.frozen(kw_only=True)
@@ -443,5 +432,5 @@ async def test_what_stays_out_is_told(host: Host, tmp_path: Path) -> None:
     assert "issuer: CHANGE-ME" in text
     (tmp_path / "empty").mkdir()
     code, text = await asked(host, tmp_path / "empty")
-    assert (code, text.partition(" in ")[0]) == (INVALID, "no PEM files with a certificate and its key found")
+    assert (code, text.partition(" in ")[0]) == (INVALID, "no certificate with its private key was found")
     assert not host.state_file.record

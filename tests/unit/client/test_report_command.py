@@ -10,6 +10,8 @@ from typing import Any
 
 import attrs
 import pytest
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
+from cryptography.hazmat.primitives.serialization.pkcs12 import serialize_key_and_certificates
 
 from acme_manager.client.adopt import find
 from acme_manager.client.run import INCOMPLETE, OK
@@ -17,7 +19,7 @@ from acme_manager.client.server.manager import ManagerRefused, ManagerUnavailabl
 from acme_manager.client.subcommands import Subcommands
 from acme_manager.errors import NotFound
 from tests.unit.client.world import Host, host
-from tests.unit.domain.test_pem_files import BEGIN, CHAIN, LEAF, made, pem, scan
+from tests.unit.domain.test_pem_files import BEGIN, CHAIN, KEY, LEAF, made, pem, scan
 
 __all__ = ["host"]
 
@@ -57,7 +59,8 @@ async def test_what_can_not_be_read_is_told_and_the_others_are_reported(
     assert await report(host, str(odd), str(over), str(found)) == INCOMPLETE
     assert told(host) == [("10.0.0.4:443", "")]
     problems = capsys.readouterr().err
-    assert all(f"{one}: there is no valid certificate in it" in problems for one in (odd, over))
+    assert f"{odd}: the file contains no certificate in PEM, DER, PKCS#7 or PKCS#12 format" in problems
+    assert f"{over}: the file contains only certificates that have expired" in problems
     with pytest.raises(NotFound, match="specify files"):
         await report(host)
 
@@ -81,24 +84,48 @@ async def test_a_folder_that_can_not_be_read_is_not_taken_for_an_empty_one(
     assert find(host.folder).troubles == [f"{host.folder}/live: Permission denied"]
 
 
-async def test_certspotter_goes_on_whatever_it_has_found_and_repeats_what_did_not_arrive(
+async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_server_is_down(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saved = host.folder / "saved.pem"
     saved.write_text(CHAIN)
-    assert await report(host, **EVENT, CERT_FILENAME=str(saved)) == OK
+    state = {"CERTSPOTTER_STATE_DIR": str(host.folder / "certspotter")}
+    queue = host.folder / "certspotter/acme-manager-queue"
+    assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
     assert host.server.found["by"] == "certspotter"
     assert told(host) == [("https://log.example/2026#7", str(saved))]
-    assert await report(host, EVENT="error", SUMMARY="a log is away") == OK
-    assert "a log is away" in capsys.readouterr().err
-
-    why: Exception = ManagerRefused("there is no room", 400)
+    assert await report(host, **state, EVENT="error", SUMMARY="a log is down") == OK
+    assert "a log is down" in capsys.readouterr().err
 
     async def refuse(_: Any, __: Mapping[str, Any]) -> None:
-        raise why
+        raise error
 
-    monkeypatch.setattr(type(host.server), "tell_found", refuse)
-    assert await report(host, **EVENT, CERT_FILENAME=str(saved)) == OK
-    why = ManagerUnavailable("no server answered")
-    with pytest.raises(ManagerUnavailable):
-        await report(host, **EVENT, CERT_FILENAME=str(saved))
+    with monkeypatch.context() as patched:
+        patched.setattr(type(host.server), "tell_found", refuse)
+        error: Exception = ManagerRefused("there is no room", 400)
+        assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
+        assert not queue.exists()
+        for error in (ManagerRefused("token expired", 401), ManagerUnavailable("no server answered")):
+            assert await report(host, **state, **EVENT | {"ENTRY_INDEX": "8"}, CERT_FILENAME=str(saved)) == OK
+            assert f"queued in {queue} for the next run: {error}" in capsys.readouterr().err
+        with pytest.raises(ManagerUnavailable):
+            await report(host, **state)
+    assert await report(host, **state) == OK
+    assert told(host) == [("https://log.example/2026#8", str(saved))]
+    assert [*queue.iterdir()] == []
+
+
+async def test_protected_keystore_in_a_folder_is_named_and_read_with_its_password(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keystore = host.folder / "export/site.pfx"
+    keystore.parent.mkdir()
+    keystore.write_bytes(serialize_key_and_certificates(b"site", KEY, LEAF, None, BestAvailableEncryption(b"secret")))
+    assert await report(host, str(keystore.parent)) == INCOMPLETE
+    errors = capsys.readouterr().err
+    assert f"{keystore}: the file is a PKCS#12 keystore that is protected by a password" in errors
+    assert "-password-file" in errors
+    (host.folder / "password").write_text("secret\n")
+    flags = attrs.evolve(host.runner().flags, password_file=str(host.folder / "password"))
+    assert await Subcommands(runner=attrs.evolve(host.runner(), flags=flags)).run("report", [str(keystore)]) == OK
+    assert told(host) == [("", str(keystore))]

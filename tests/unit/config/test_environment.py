@@ -107,7 +107,7 @@ def test_roots_for_issuers_that_can_not_be_loaded_are_complaints(tmp_path: Path)
     good = server_files(tmp_path).ca
     found = list(unusable_roots({"LEGO_CA_CERTIFICATES": f"{good}:{tmp_path}/empty.pem:/nowhere"}))
     assert [one.where for one in found] == ["LEGO_CA_CERTIFICATES"] * 2
-    assert "empty.pem' contains none" in found[0].message
+    assert "empty.pem' is empty" in found[0].message
     assert "'/nowhere' can't be read: No such file" in found[1].message
 
 

@@ -119,10 +119,10 @@ storage:"""
         ("storage:", OIDC, "ui.oidc.ca_file"),
     ],
 )
-def test_certificates_that_openssl_can_not_read_are_objected_to(tmp_path: Path, old: str, new: str, where: str) -> None:
+def test_damaged_ca_file_gets_a_warning(tmp_path: Path, old: str, new: str, where: str) -> None:
     file, _ = self_signed(tmp_path)
     pem = file.read_text()
-    for text, readable in ((pem + pem, True), (pem.strip() + pem, False), (indent(pem, "  "), False)):
+    for text, readable in ((pem + pem, True), (pem.strip() + pem, True), (indent(pem, "  "), True), (pem[:300], False)):
         file.write_text(text)
         objections = read(tmp_path, old, new.format(file)).objections
         assert [one.where for one in objections] == ([] if readable else [where])

@@ -174,7 +174,11 @@ def _pem64(der: bytes) -> str:
             base64.b64encode(
                 b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n"
             ).decode(),
-            "invalid 'csr' parameter: it is damaged or cut$",
+            "invalid 'csr' parameter: the text contains an incomplete certificate signing request",
+        ),
+        (
+            _csr("a.example", x509.OtherName(x509.ObjectIdentifier("1.3.6.1.4.1.311.20.2.3"), b"\x0c\x01a")),
+            "a Windows user principal name",
         ),
         (_csr(), "neither a common name nor alternative names"),
         (_csr("a b.example"), 'invalid label "a b"'),

@@ -151,3 +151,10 @@ def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
 )
 def test_a_hand_made_certificate_is_no_ca(there: Sequence[x509.Certificate], kept: int) -> None:
     assert len(leaves_in(pem(*there).encode())) == kept
+
+
+@pytest.mark.parametrize("between", ["</nmaprun>\n", "</nmaprun>\nNmap done\n", "<host><addr"])
+def test_all_runs_in_one_nmap_file_are_read(between: str) -> None:
+    second = scan(pem(LEAF)).replace("10.0.0.4", "10.0.0.5") + "</nmaprun>\ntext after the XML"
+    found = leaves_in((scan(pem(LEAF)) + between + second).encode())
+    assert [leaf.place for leaf in found] == ["10.0.0.4:443", "10.0.0.5:443"]

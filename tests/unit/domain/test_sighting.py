@@ -22,6 +22,7 @@ from acme_manager.domain.sighting import (
     source_of,
 )
 from acme_manager.errors import InvalidRequest
+from acme_manager.pki_files import PkiFile
 from tests.unit.domain.test_pem_files import BEGIN, END, LEAF, made, pem, scan
 
 NOW = int(BEGIN.timestamp()) + 30 * DAY
@@ -73,9 +74,9 @@ def test_it_is_forgotten_when_nobody_sees_it_any_more_or_its_end_has_come() -> N
 
 
 def test_what_is_in_a_file_is_told_with_its_name_and_reaches_every_node_as_it_is() -> None:
-    told = findings_in(pem(LEAF).encode(), BEGIN, "web1:/etc/www.pem")
+    told = findings_in(PkiFile(pem(LEAF).encode()), BEGIN, "web1:/etc/www.pem")
     assert (told.by, told.found[0].file) == ("files", "web1:/etc/www.pem")
-    scanned = findings_in(scan(pem(LEAF)).encode(), BEGIN, "scan.xml")
+    scanned = findings_in(PkiFile(scan(pem(LEAF)).encode()), BEGIN, "scan.xml")
     assert (scanned.by, scanned.found[0].file, scanned.found[0].program) == ("nmap", "", "nginx")
     (one,) = read_findings(scanned, "alice", NOW).values()
     assert (one.program, read_sighting("", msgspec.json.encode(one))) == ("nginx", one)
@@ -93,9 +94,9 @@ def test_people_decide_about_a_certificate_and_all_that_replace_it() -> None:
 
 
 def test_an_expired_certificate_counts_only_where_clients_get_it() -> None:
-    assert findings_in(scan(pem(LEAF)).encode(), END).found
-    with pytest.raises(InvalidRequest, match="no valid certificate"):
-        findings_in(pem(LEAF).encode(), END)
+    assert findings_in(PkiFile(scan(pem(LEAF)).encode()), END).found
+    with pytest.raises(InvalidRequest, match="only certificates that have expired"):
+        findings_in(PkiFile(pem(LEAF).encode()), END)
 
 
 def test_what_is_no_certificate_is_refused_with_its_place() -> None:

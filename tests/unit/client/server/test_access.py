@@ -157,14 +157,6 @@ def test_what_can_t_be_used_is_said_with_the_flag(flags: dict[str, Any], where: 
     assert "hush" not in str(caught.value)
 
 
-def test_a_ca_that_was_copied_badly_is_told_as_that(tmp_path: Path) -> None:
-    pem, file = trustme.CA().cert_pem.bytes().decode(), tmp_path / "ca.pem"
-    for damaged in (pem.replace("\n", "\n    "), pem.replace("\n", ""), pem[:300]):
-        file.write_text(damaged)
-        with pytest.raises(ConfigInvalid, match="copy all from BEGIN to END again"):
-            read(manager_token=TOKEN, tls_ca_file=str(file))
-
-
 def test_a_variable_that_can_t_be_used_is_named() -> None:
     with pytest.raises(ConfigInvalid, match="ACME_MANAGER_URL: must end with /api/v1"):
         read({"ACME_MANAGER_URL": "https://x"}, manager_token=TOKEN)
