@@ -95,6 +95,32 @@ groups:
           summary: "Certificate {{ $labels.domain }} is not in use everywhere"
           description: "{{ $value }} hosts of {{ $labels.owner }} still have an old certificate for {{ $labels.domain }} from {{ $labels.issuer }}, or do not serve the installed one. GET /api/v1/certificate/reports names them. The agent there has not installed the current one. To see why: `systemctl status acme-manager-client`."
 
+      # From the hosts' last reports, so this rule also fires when an agent has stopped.
+      - alert: HostCrlExpiresSoon
+        expr: |
+          max by (job, owner, host, issuer) (
+            acme_manager_host_crl_expiry_timestamp_seconds - time()
+            and acme_manager_host_crl_warning_timestamp_seconds <= time()
+          )
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The CRL of {{ $labels.issuer }} on {{ $labels.host }} is about to expire"
+          description: "In {{ $value | humanizeDuration }}, services that use it refuse all clients. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root expires, load a new one with `acme-manager-server storage ca-signed root.crl`. Dismiss a host that no longer exists."
+
+      # From the agents' own metrics, so this rule also fires when all servers are down.
+      - alert: AgentCrlExpiresSoon
+        expr: |
+          acme_manager_local_crl_expiry_timestamp_seconds - time()
+          and acme_manager_local_crl_warning_timestamp_seconds <= time()
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The CRL of {{ $labels.issuer }} on {{ $labels.instance }} is about to expire"
+          description: "In {{ $value | humanizeDuration }}, services that use it refuse all clients. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root expires, load a new one with `acme-manager-server storage ca-signed root.crl`. Dismiss a host that no longer exists."
+
       - alert: PrivateKeyDisclosed
         expr: max by (job, issuer, owner, domain, name) (acme_manager_certificate_key_disclosed) > 0
         for: 1m

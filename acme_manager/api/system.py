@@ -137,11 +137,13 @@ class ForecastAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """When visitors see the first error if nobody does anything (RFC 3339): of which certificate, where, and why.
 
     Nobody has seen the `unseen` certificates served within the last day: for those, the forecast only knows whether
-    there will be a valid one here.
+    there will be a valid one here. If the first error is the expiry of a CRL on `host`, `crl_issuer` replaces
+    `certificate`.
     """
 
     until: str = ""
     certificate: dict[str, str] = {}
+    crl_issuer: str = ""
     host: str = ""
     reason: str = ""
     advice: str = ""
@@ -330,11 +332,12 @@ async def read_forecast() -> Response:
     found = ForecastAnswer(unseen=forecast.unseen)
     if (first := forecast.first) is not None:
         why = await known.forecasts.why(first, troubles(known.surroundings, report(known.budgets), all=all, admin=all))
-        id = CertificateId.from_key(first.certificate)
+        id = msgspec.structs.asdict(CertificateId.from_key(first.certificate)) if first.certificate else {}
         found = msgspec.structs.replace(
             found,
             until=rfc3339(datetime.fromtimestamp(first.at, UTC)),
-            certificate={name: text for name, text in msgspec.structs.asdict(id).items() if text},
+            certificate={name: text for name, text in id.items() if text},
+            crl_issuer=first.crl_issuer,
             host=first.host,
             reason=why.title,
             advice=why.detail,

@@ -88,8 +88,9 @@ def expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped: bool = Fa
     """Return a warning if the CRL expires soon or has expired; otherwise an empty string."""
     if now < crl.warning_at(agent_stopped=agent_stopped):
         return ""
+    expiry = describe_expiry(crl.expires_at, expired=crl.expires_at <= now)
     return (
-        f"the CRL {describe_expiry(crl.expires_at, now)}, and from then on services that use it refuse all clients. "
+        f"the CRL {expiry}, and from then on services that use it refuse all clients. "
         f"Make sure that the agent runs and reaches the server. If no service uses {_CRL_FILE}, remove the issuer "
         "from 'trust' and delete the file"
     )

@@ -72,13 +72,15 @@ class Outage(msgspec.Struct, frozen=True, kw_only=True):
     """What visitors see from a time on: a certificate, by its key, that has expired, is revoked or is not served.
 
     `obstacle` is the key of the problem that leads to it (Trouble.key); empty: the certificate has one of its own.
-    `host` is there if only that host is concerned.
+    `host` is there if only that host is concerned. If `crl_issuer` is set, `certificate` is empty: that issuer's CRL
+    expires on the host, whose services then refuse all clients.
     """
 
     at: float
     certificate: str
     obstacle: str = ""
     host: str = ""
+    crl_issuer: str = ""
 
 
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):

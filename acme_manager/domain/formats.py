@@ -41,6 +41,7 @@ ever.
 | 16 | a revocation for an ACME client is noted in storage before the CA is asked; older leaders ignore that |
 | 16 | certificates can be found by their SHA-256 fingerprint (`leaf_sha256`); older leaders drop it with each change |
 | 17 | tokens record who created them (`created_by`); older leaders would drop that when a token is renewed |
+| 17 | reports of hosts list their CRLs; older nodes ignore the list, and agents send it again within an hour |
 """
 
 from __future__ import annotations

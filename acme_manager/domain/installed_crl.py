@@ -58,7 +58,7 @@ def most_urgent_by_issuer(crls: Iterable[InstalledCrl]) -> list[InstalledCrl]:
     return list(by_issuer.values())
 
 
-def describe_expiry(expires_at: datetime, now: datetime) -> str:
+def describe_expiry(expires_at: datetime, *, expired: bool) -> str:
     """Return, for example, `expires on 2027-01-08 09:30 UTC`."""
-    verb = "expires" if expires_at > now else "expired"
+    verb = "expired" if expired else "expires"
     return f"{verb} on {expires_at:%Y-%m-%d %H:%M} UTC"

@@ -237,7 +237,10 @@ class FirstOutage:
         later = min((at for at in others if at > forecast.at), default=None)
         self.at, self.begun = datetime.fromtimestamp(first.at, UTC), first.at <= forecast.at
         self.following = None if later is None else datetime.fromtimestamp(later, UTC)
-        self.certificate, self.host, self.why = CertificateId.from_key(first.certificate), first.host, why
+        self.certificate = CertificateId.from_key(first.certificate) if first.certificate else None
+        self.crl_issuer = first.crl_issuer
+        self.host = first.host
+        self.why = why
 
 
 def in_order(

@@ -121,6 +121,35 @@ tests:
               summary: Visitors see errors, or will in less than a day if nobody does anything
               description: "It is -30m 0s until then. The home page and GET /api/v1/forecast say which certificate is the first. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
 
+  # A CRL expires after four hours, and needs attention after one.
+  - interval: 1m
+    input_series:
+      - series: acme_manager_host_crl_expiry_timestamp_seconds{job="acme-manager",instance="a",owner="o",host="gate",issuer="private"}
+        values: 14400x130
+      - series: acme_manager_host_crl_warning_timestamp_seconds{job="acme-manager",instance="a",owner="o",host="gate",issuer="private"}
+        values: 3600x130
+      - series: acme_manager_local_crl_expiry_timestamp_seconds{job="acme-manager-client",instance="gate",issuer="private"}
+        values: 14400x130
+      - series: acme_manager_local_crl_warning_timestamp_seconds{job="acme-manager-client",instance="gate",issuer="private"}
+        values: 3600x130
+    alert_rule_test:
+      - alertname: HostCrlExpiresSoon
+        eval_time: 55m
+      - alertname: AgentCrlExpiresSoon
+        eval_time: 55m
+      - alertname: HostCrlExpiresSoon
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: acme-manager, owner: o, host: gate, issuer: private}
+            exp_annotations: &crl_expires
+              summary: The CRL of private on gate is about to expire
+              description: "In 2h 0m 0s, services that use it refuse all clients. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root expires, load a new one with `acme-manager-server storage ca-signed root.crl`. Dismiss a host that no longer exists."
+      - alertname: AgentCrlExpiresSoon
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: acme-manager-client, instance: gate, issuer: private}
+            exp_annotations: *crl_expires
+
   # A first failure may pass; two causes are two alerts, and three certificates on two nodes are three.
   - interval: 1m
     input_series:

@@ -26,9 +26,9 @@ from msgspec.structs import replace
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.issued import others_in_use
 from acme_manager.domain.operation import plain_serial
-from acme_manager.domain.report import HostUse, Installed, Report, check_report, report_to_json
+from acme_manager.domain.report import MAX_CRLS, HostUse, Installed, Report, check_report, report_to_json
 from acme_manager.domain.sizes import KEY
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, RecordTooLarge
 from acme_manager.ports import Clock, SharedMap
 from acme_manager.services.base import Base
@@ -69,6 +69,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     redeliver: int = 0
     setbacks: tuple[int, ...] = ()
     senders: tuple[str, ...] = ()
+    crl_senders: Mapping[str, str] = {}  # the ID of the token that last reported each issuer's CRLs
 
     @property
     def key(self) -> str:
@@ -128,9 +129,11 @@ class Reports:
         senders = (sender,) if sender else ()
         if (known := self._reports.get(sent.key)) is not None:
             seen = [sees is None or sees(one) for one in known.report.certificates]
-            if seen and not (report.certificates or any(seen)):
+            if seen and not (report.certificates or any(seen) or report.crls or sender in known.crl_senders.values()):
                 return  # the host is another agent's
             new = _with(sent, list(compress(known.report.certificates, map(not_, seen))), known)
+            if sees is not None:
+                new = _with_crls_of_other_agents(new, known, sender)
             last = min(map(known.reported, compress(known.report.certificates, seen)), default=known.at)
             senders = tuple(dict.fromkeys((*known.senders, *senders)))[-_MOST_SENDERS:]
             if (known.report.facts, known.senders) == (new.report.facts, senders) and abs(new.at - last) < _AGAIN:
@@ -139,7 +142,8 @@ class Reports:
             if _is_set_back(known.report, report):
                 new = replace(new, setbacks=(*known.setbacks[-1:], new.at))
         _check_size(sent)
-        new = replace(new, senders=senders)
+        crl_senders = {**new.crl_senders, **{crl.issuer: sender for crl in report.crls}}
+        new = replace(new, senders=senders, crl_senders=crl_senders)
         self._make_room(new.key, known, owner, len(encode_report(new)))
         self.keep(new)
 
@@ -175,6 +179,10 @@ class Reports:
     def undone(self) -> Collection[HostReport]:
         """Return the hosts whose agent leaves something to people."""
         return [host for host in self._reports.values() if host.report.undone]
+
+    def with_crls(self) -> Sequence[HostReport]:
+        """Return the hosts that have reported installed CRLs, also silent hosts."""
+        return [host for host in self._reports.values() if host.report.crls]
 
     def doubled(self) -> Collection[HostReport]:
         """Return the hosts of which two machines report in turns, such as a clone and its original.
@@ -395,6 +403,25 @@ def _with(new: HostReport, others: Sequence[Installed], known: HostReport) -> Ho
     return replace(new, report=report, earlier={one.key(new.owner): known.reported(one) for one in others})
 
 
+def _with_crls_of_other_agents(new: HostReport, known: HostReport, sender: str) -> HostReport:
+    """Return the report with the CRLs that other agents of the same host have reported.
+
+    Such a CRL is forgotten a week after its expiry, because its agent may no longer exist.
+    """
+    reported = {crl.issuer for crl in new.report.crls}
+    forget_before = from_milliseconds(new.at) - SILENT
+    others = [
+        crl
+        for crl in known.report.crls
+        if crl.issuer not in reported
+        and known.crl_senders.get(crl.issuer, sender) != sender
+        and crl.expires_at > forget_before
+    ]
+    crls = sorted([*new.report.crls, *others][:MAX_CRLS], key=attrgetter("issuer", "next_update"))
+    crl_senders = {crl.issuer: known.crl_senders[crl.issuer] for crl in others}
+    return replace(new, report=attrs.evolve(new.report, crls=tuple(crls)), crl_senders=crl_senders)
+
+
 def _is_set_back(known: Report, new: Report) -> bool:
     """Return whether a certificate is said to have been installed earlier than it was known to be."""
     before = {(one.key(""), one.fingerprint): one.installed_at for one in known.certificates if one.installed_at}
@@ -409,7 +436,7 @@ def _is_set_back(known: Report, new: Report) -> bool:
 def encode_report(host: HostReport) -> bytes:
     """Return a report as it is shared and stored."""
     record = {"at": host.at, "report": report_to_json(host.report)}
-    others = {name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders")}
+    others = {name: getattr(host, name) for name in ("earlier", "redeliver", "setbacks", "senders", "crl_senders")}
     return json.dumps(record | {name: value for name, value in others.items() if value}, separators=(",", ":")).encode()
 
 

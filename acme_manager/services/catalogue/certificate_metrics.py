@@ -30,6 +30,7 @@ from acme_manager.domain.token import NEVER
 from acme_manager.ports import Clock, Cluster
 from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, Count, Counters, Labels
 from acme_manager.services.activity.host_reports import HostsState, Reports
+from acme_manager.services.catalogue.host_crls import crls_of
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.state import State
 from acme_manager.structure import Gently
@@ -127,6 +128,13 @@ OUTDATED = _gauge("certificate_hosts_outdated", "Hosts on which an old certifica
 NOT_SERVED = _gauge(
     "certificate_hosts_not_served", "Hosts whose services did not serve the installed certificate at their last check"
 )
+CRL_EXPIRY = _gauge(
+    "host_crl_expiry_timestamp_seconds",
+    "Unix time at which a CRL on a host expires; services that use it then refuse all clients",
+)
+CRL_WARNING = _gauge(
+    "host_crl_warning_timestamp_seconds", "Unix time from which the expiry of a CRL on a host needs attention"
+)
 TOKEN_EXPIRY = _gauge("token_expiry", "Days until a token expires")
 OUTAGE = _gauge(
     "next_outage_timestamp_seconds",
@@ -216,6 +224,7 @@ class CertificateMetrics:
         certificates = chain(_of_all(totals, share), _of_certificates(rows, now), [self._of_disclosed()])
         gone = await _gone(totals, counts)
         others = chain(_of_events(totals, gone, counts, rows), self._of_hosts(due=due), self._of_node(now))
+        others = chain(others, await self._of_host_crls(due=due))
         if outage is not None and self._state.loaded.is_set():
             others = chain(others, [(OUTAGE, [("", outage.first.at if outage.first else "+Inf")])])
         parts: list[bytes] = []
@@ -261,6 +270,19 @@ class CertificateMetrics:
 
         yield OUTDATED, counted(lambda found: found.outdated)
         yield NOT_SERVED, counted(lambda found: found.not_served)
+
+    async def _of_host_crls(self, *, due: bool) -> list[tuple[Family, Series]]:
+        """Return the series about the CRLs on hosts; with `due`, only about those that expire soon."""
+        now = self._clock.now()
+        expiry = list[tuple[str, float]]()
+        warning = list[tuple[str, float]]()
+        async for host in Gently(self._reports.with_crls()):
+            for crl in crls_of(host, now):
+                if crl.expiring or not due:
+                    labels = label_text({"owner": host.owner, "host": host.report.host, "issuer": crl.issuer})
+                    expiry.append((labels, crl.expires_at.timestamp()))
+                    warning.append((labels, crl.warning_at.timestamp()))
+        return [(CRL_EXPIRY, expiry), (CRL_WARNING, warning)]
 
     def _of_node(self, now: float) -> Iterator[tuple[Family, Series]]:
         """Yield the metrics about this node and about tokens."""

@@ -23,6 +23,7 @@ from acme_manager.services.activity.host_reports import HostReport, Reports
 from acme_manager.services.base import Base
 from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.services.catalogue.host_crls import HostCrl, crls_of, has_expiring_crl
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.state import State
 from acme_manager.structure import Gently
@@ -57,6 +58,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     certificates: Sequence[HostCertificate]
     foreign: Sequence[Foreign]  # that its services show, and nobody manages here
     undone: Sequence[str]  # what its agent leaves to people, and why
+    crls: Sequence[HostCrl] = ()
 
     @property
     def trouble(self) -> str:
@@ -80,13 +82,25 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
         return [one for one in found if one.installed.unseen and not one.installed.check]
 
     @property
+    def expiring_crls(self) -> Sequence[HostCrl]:
+        """The installed CRLs that expire soon or have expired."""
+        return [crl for crl in self.crls if crl.expiring]
+
+    @property
     def has_ours(self) -> bool:
         """Whether it has something to do with us: its agent may have the token of another owner by now."""
         return any(one.use is not HostUse.GONE for one in self.certificates)
 
     @property
+    def needs_attention(self) -> bool:
+        """Whether the host has any problem."""
+        return any((self.silent, self.wrong, self.deleted, self.doubled, self.blind, self.undone, self.expiring_crls))
+
+    @property
     def next_step(self) -> str:
         """What helps first, as the runbook has it; empty if nothing is wrong."""
+        if self.expiring_crls:
+            return runbook()["host CRL"].advice
         others = ("deleted", self.deleted), ("undone", self.undone), ("twice", self.doubled), ("unseen", self.blind)
         found = [*(one.use.value for one in self.wrong), *(kind for kind, there in others if there)]
         return runbook()["silent" if self.silent else found[0]].advice if self.silent or found else ""
@@ -99,9 +113,11 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def tone(self) -> Tone:
         """How it is shown: what a silent host has said about certificates may be long over."""
+        if any(crl.expired for crl in self.crls):
+            return Tone.BAD
         if self.silent:
             return Tone.WARN
-        least = Tone.WARN if self.doubled or self.undone else Tone.GOOD
+        least = Tone.WARN if self.doubled or self.undone or self.expiring_crls else Tone.GOOD
         return min((least, *(one.tone for one in self.certificates)), key=lambda tone: tone.rank)
 
 
@@ -137,10 +153,12 @@ class Hosts:
         ]
         behind = {host.key: host for id in ids for host, _ in self.reports.of(id)}
         behind |= {host.key: host for host in (*self.reports.silent(), *self.reports.doubled(), *self.reports.undone())}
+        now = self.clock.now()
+        async for host in Gently(self.reports.with_crls()):
+            if has_expiring_crl(host, now):
+                behind[host.key] = host
         found = await self._find(tuple(behind.values()), access)
-        return [
-            one for one in found if one.silent or one.wrong or one.deleted or one.doubled or one.blind or one.undone
-        ]
+        return [host for host in found if host.needs_attention]
 
     async def _find(self, reports: Collection[HostReport], access: Access) -> Sequence[Host]:
         found = [self._host(one, access) async for one in Gently(reports) if access.owner in {None, one.owner}]
@@ -167,6 +185,7 @@ class Hosts:
             certificates=sorted(certificates, key=lambda one: (_USES.index(one.use), one.title)),
             foreign=() if access.limited else host.report.foreign,
             undone=() if access.limited else host.report.undone,
+            crls=() if access.limited else crls_of(host, self.clock.now()),
         )
 
     def is_gone(self, host: HostReport) -> bool:

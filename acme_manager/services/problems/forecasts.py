@@ -30,6 +30,7 @@ from acme_manager.services.activity.host_reports import QUIET, HostReport, Repor
 from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.hosts import host_trouble, requested_by, shows_deleted
 from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.problems.crl_expiry import crl_outages, explain_crl_outage
 from acme_manager.services.problems.troubles import Surroundings, halting, known_trouble
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.state import State
@@ -81,6 +82,8 @@ class Forecasts:
 
     async def why(self, outage: Outage, known: Iterable[Trouble]) -> Trouble:
         """Return what leads to an outage, and what helps; `known` are the problems that people see already."""
+        if outage.crl_issuer:
+            return explain_crl_outage(outage, known, self.around.clock.now())
         key = outage.obstacle
         if found := next((one for one in known if one.key == key), None):
             return found
@@ -114,9 +117,20 @@ class Forecasts:
         return bool(self.state.open_operations and self.state.demands_on(certificate).held)
 
     async def _look_at_hosts(self, access: Access, now: datetime, found: _Outages) -> None:
+        unavailable = self._issuers_without_new_crls()
         async for host in Gently(tuple(self.reports.all().values())):
-            if access.owner in {None, host.owner}:
-                self._look_at_host(host, access, now, found)
+            if access.owner not in {None, host.owner}:
+                continue
+            self._look_at_host(host, access, now, found)
+            if not access.limited:
+                for outage in crl_outages(host, now, unavailable):
+                    found.keep(outage)
+
+    def _issuers_without_new_crls(self) -> Collection[str]:
+        """Return the issuers from which agents can't get a new CRL at the moment."""
+        if any(halting(self.around)):
+            return self.around.settings.issuers.keys()
+        return {name for name, finding in self.around.issuer_findings.all().items() if not finding.ok}
 
     def _look_at_host(self, host: HostReport, access: Access, now: datetime, found: _Outages) -> None:
         """Find what a host goes on serving although there is a newer one, or doesn't serve at all."""
@@ -165,6 +179,13 @@ class _Outages:
         known = self.first.get(key)
         if at < (self._horizon if known is None else known.at):
             self.first[key] = Outage(at=at, certificate=certificate, obstacle=obstacle, host=host)
+
+    def keep(self, outage: Outage) -> None:
+        """Add an outage that has an obstacle."""
+        key = outage.obstacle, ""
+        known = self.first.get(key)
+        if outage.at < (self._horizon if known is None else known.at):
+            self.first[key] = outage
 
 
 Ends = Mapping[str, float]

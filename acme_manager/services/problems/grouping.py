@@ -21,6 +21,7 @@ from acme_manager.domain.times import parse_time
 from acme_manager.domain.titles import title_of
 from acme_manager.services.catalogue.hosts import Host, HostCertificate
 from acme_manager.services.catalogue.views import CatalogueEntry, Overview
+from acme_manager.services.problems.crl_expiry import crl_troubles
 from acme_manager.services.problems.troubles import known_trouble
 from acme_manager.services.sightings.sightings import News
 
@@ -202,6 +203,7 @@ def host_troubles(hosts: Sequence[Host], forecast: Forecast = NOTHING) -> list[T
     for why, same in left.items():  # hosts with one configuration have the same mistakes
         names, page = listed(host.name for host in same), _page(same[0].name) if len(same) == 1 else "hosts"
         found.append(known_trouble(f"{same[0].trouble} undone", "undone", names, why=why, page=page, cause=why))
+    found += crl_troubles(hosts)
     found += _blind([host for host in hosts if host.blind and not host.silent])
     return sorted(found, key=lambda one: one.tone.rank)
 

@@ -1,0 +1,53 @@
+"""The CRLs that hosts have reported, and what their expiry means now."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.times import milliseconds
+from acme_manager.services.activity.host_reports import QUIET, HostReport
+
+
+class HostCrl(msgspec.Struct, frozen=True, kw_only=True):
+    """The most urgent CRL that a host has for an issuer. From `warning_at` on, it is `expiring`."""
+
+    issuer: str
+    expires_at: datetime
+    warning_at: datetime
+    expiring: bool
+    expired: bool
+
+
+def crls_of(host: HostReport, now: datetime) -> list[HostCrl]:
+    """Return the most urgent CRL of each issuer that a host has reported."""
+    agent_stopped = _has_stopped(host, now)
+    by_issuer = dict[str, HostCrl]()
+    for crl in sorted(host.report.crls, key=lambda crl: crl.expires_at):
+        warning_at = crl.warning_at(agent_stopped=agent_stopped)
+        chosen = by_issuer.get(crl.issuer)
+        if chosen is None or (not chosen.expiring and warning_at < chosen.warning_at):
+            by_issuer[crl.issuer] = HostCrl(
+                issuer=crl.issuer,
+                expires_at=crl.expires_at,
+                warning_at=warning_at,
+                expiring=warning_at <= now,
+                expired=crl.expires_at <= now,
+            )
+    return list(by_issuer.values())
+
+
+def has_expiring_crl(host: HostReport, now: datetime) -> bool:
+    """Return True if a CRL of the host expires soon or has expired."""
+    return any(crl.expiring for crl in crls_of(host, now))
+
+
+def is_stuck(host: HostReport, crl: InstalledCrl, now: datetime) -> bool:
+    """Return True if nothing suggests that the host will replace the CRL before it expires."""
+    return crl.update_failed or crl.overdue_at <= now or _has_stopped(host, now)
+
+
+def _has_stopped(host: HostReport, now: datetime) -> bool:
+    return host.at < milliseconds(now - QUIET)
