@@ -29,6 +29,7 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.go_json import encode
 from acme_manager.domain.installation import entry_of
 from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.keys import key_type_for
 from acme_manager.domain.report import HostUse, Installed, Report, Served, check_host
 from acme_manager.domain.request import HostParams
 from acme_manager.domain.sighting import Findings
@@ -250,13 +251,14 @@ async def package(name: str) -> Response:
 class HostCodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that a code is for: its owner, all its names, and its entry in `client-config.yml`.
 
-    `token` is the host's new one, if it needs one.
+    `token` is the host's new one, if it needs one. `key_type` is the type of the certificate's key, such as `ec256`.
     """
 
     owner: str
     names: list[str]
     certificate: dict[str, str | int | bool]
     token: str
+    key_type: str
 
 
 @invitation_routes.post("/<id>")
@@ -301,7 +303,8 @@ async def admit_host() -> Response:
     else:
         request.action = None
     names = [str(one) for one in certificate.identifiers]
-    return answer(filled(HostCodeAnswer, certificate, names=names, certificate=entry_of(certificate), token=bearer))
+    entry, key_type = entry_of(certificate), key_type_for(certificate.encryption)
+    return answer(filled(HostCodeAnswer, certificate, names=names, certificate=entry, token=bearer, key_type=key_type))
 
 
 def _audit_host_token(token: Token, invitation: Invitation) -> None:

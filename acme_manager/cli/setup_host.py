@@ -23,23 +23,29 @@ from acme_manager.cli.installed import InstalledPackage
 from acme_manager.client.flags import ClientFlags
 from acme_manager.client.new_host import HostCode, is_served, use_code
 from acme_manager.client.run import Runner, RunResult
+from acme_manager.clock import SystemClock
 from acme_manager.config.flag import flag
 from acme_manager.domain.installation import NGINX
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.errors import AcmeManagerError, Conflict, NotAuthenticated
 from acme_manager.metrics import new_registry
-from acme_manager.setup.agent import AgentPlaces, KeptSetUp, SetUpFacts, kept, latest
+from acme_manager.setup import certbot
+from acme_manager.setup.agent import CERT_FLAG, KEY_FLAG, AgentPlaces, KeptSetUp, SetUpFacts, kept, latest
 from acme_manager.setup.files import write
 from acme_manager.setup.host_commands import SYSTEMD, CommandFailed, found, run
 from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.setup.web_servers.apache import without_modules
 from acme_manager.setup.web_servers.change import UNLESS_STOPPED, Change, Edit, WebServer
+from acme_manager.setup.web_servers.key_types import KeyPolicy, algorithm_of, key_type_notes
 
 _CODE = "ACME_MANAGER_CODE"
 _NONE = "none"
-_CERTBOT = "/etc/letsencrypt/"
 _EVERYWHERE = {"127.0.0.1", "[::1]"}  # where a web server is looked at that listens at all addresses
 _WITHOUT_SERVICE = "No service runs the agent here: have cron run `acme-manager-client -client.once` as root each hour."
+_DISPLACED = (
+    "{file} is no longer served for {name}. The agent keeps that file up to date for other services: if nothing "
+    "needs it, delete that certificate on the server, and then remove its entry from the agent's configuration."
+)
 AGENT = "acme-manager-client"
 """The name of its service, and of its package."""
 _INSTALLED = "installed"  # is there if the line has installed the package (web/install.sh)
@@ -66,6 +72,10 @@ class SetupFlags:
 
     server: str = flag("server", "", "Address of the server, as its page says: https://HOST:8989.")
     pinned_key: str = flag("pinned-key", "", "The server's key, sha256//…; empty: a CA vouches for it.")
+    client_cert_file: str = flag(
+        CERT_FLAG, "", "Client certificate with its chain (PEM), if the server requires one. The agent keeps using it."
+    )
+    client_key_file: str = flag(KEY_FLAG, "", "Key of the client certificate (PEM).")
     web_server: str = flag(
         "web-server",
         "",
@@ -89,7 +99,7 @@ def _run(flags: SetupFlags) -> int:
         return undo(places, ask, yes=flags.yes)
     url = ask.ask("-server", "The address of the server", str, answer=flags.server).rstrip("/")
     code = ask.ask(_CODE, "The code that the server's page shows", InvitationCode.read).text
-    host = ThisHost(places=places, url=url, pin=flags.pinned_key)
+    host = ThisHost(places=places, url=url, tls=_tls_settings(flags, places))
     offer = host.use(code)
     try:
         plan = _plan(_web_server(flags.web_server, ask), offer, places)
@@ -103,20 +113,35 @@ def _run(flags: SetupFlags) -> int:
     with kept(places.kept, _facts(plan, offer.names[0], places)):
         if token := host.use(code, True).token:
             places.write_access(url, flags.pinned_key, token, os.environ)
+        if flags.client_cert_file:
+            places.write_client_certificate(host.tls.client_cert_file, host.tls.client_key_file)
         others = _carry_out(plan, offer.names[0], host)
     where = f"{plan.server.facts.name} serves it" if plan.server else f"its files: {' '.join(plan.paths)}"
     print(f"\n{offer.names[0]} is installed{', and renewed from now on' if places.has_service else ''}; {where}.")
     if not places.has_service:
         print(_WITHOUT_SERVICE)
+    lineages = certbot.superseded_lineages(places.path, offer.names, plan.change.previous if plan.change else ())
+    if lineages:
+        print("", *certbot.how_to_stop(places.path, lineages), sep="\n")
     if others:
         print("\nSomething else is wrong on this host:", *others, sep="\n")
     return 0
 
 
+def _tls_settings(flags: SetupFlags, places: AgentPlaces) -> ClientFlags:
+    """Return the agent's flags for TLS. Without a client certificate in `flags`, that of the service is used."""
+    certificate, key = flags.client_cert_file, flags.client_key_file
+    if not (certificate or key):
+        certificate, key = places.client_certificate()
+    certificate, key = (file and str(Path(file).absolute()) for file in (certificate, key))
+    return ClientFlags(tls_pinned_key=flags.pinned_key, client_cert_file=certificate, client_key_file=key)
+
+
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What is to be done. `first` is the agent's configuration until the web server has changed, `final` from then on.
 
-    `paths` are the files for the web server. Without one, nothing of its own changes.
+    `paths` are the files for the web server. Without a web server, only the agent's files change.
+    `notes` are shown with the change.
     """
 
     server: WebServer | None
@@ -124,19 +149,30 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     paths: Sequence[str]
     first: str
     final: str
+    notes: Sequence[str] = ()
 
 
 def _plan(server: WebServer | None, offer: HostCode, places: AgentPlaces) -> Plan:
     """Look at the files of this host. Raises AcmeManagerError if one can't be changed."""
     facts = server.facts if server else NGINX
     paths, entry = places.paths_for(facts, offer.entry), {**offer.entry, **facts.more}
-    change, final = server.find(offer.names, paths) if server else None, entry
-    if server and change:
-        _require_able(server, change.check)
-        check = {"check": change.check} if change.check else {}
-        final = {**entry, **check, "post_cmd_run": " ".join(server.reloading())}
-    last, first = (places.with_entry(one, facts.common) for one in (final, entry))
-    return Plan(server=server, change=change, paths=paths, first=first, final=last)
+    first = places.with_entry(entry, facts.common)
+    if server is None:
+        return Plan(server=None, change=None, paths=paths, first=first, final=first)
+    policy = KeyPolicy(
+        algorithm=algorithm_of(offer.key_type), managed_folder=places.certificates(), now=SystemClock().now()
+    )
+    change = server.find(offer.names, paths, policy)
+    _require_able(server, change.check)
+    check = {"check": change.check} if change.check else {}
+    final = places.with_entry({**entry, **check, "post_cmd_run": " ".join(server.reloading())}, facts.common)
+    displaced = [certificate.path for certificate in change.previous if certificate.managed and not certificate.stays]
+    notes = [
+        *key_type_notes(change.previous, policy.algorithm),
+        *(_DISPLACED.format(file=file, name=offer.names[0]) for file in displaced),
+    ]
+    final = places.without_check(final, change.check, displaced)
+    return Plan(server=server, change=change, paths=paths, first=first, final=final, notes=notes)
 
 
 def _require_able(server: WebServer, check: str) -> None:
@@ -167,8 +203,8 @@ def _is_agreed(plan: Plan, name: str, ask: Dialogue, *, yes: bool) -> bool:
     assert plan.change is not None
     print(f"\n{plan.server.facts.name} is to serve {name}:")
     show(plan.change.edits)
-    if any(_CERTBOT in edit.before and _CERTBOT not in edit.after for edit in plan.change.edits):
-        print("\ncertbot's certificate stays in its folder, and is renewed there until you run `certbot delete`.")
+    for note in plan.notes:
+        print(f"\n{note}")
     question = f"Install the agent's files, and reload {plan.server.facts.name} to serve {name} like this?"
     default = "yes" if ask.at_terminal else None
     return ask.ask("-yes", question, yes_or_no, answer="yes" if yes else "", default=default)
@@ -208,11 +244,11 @@ class ThisHost:
 
     places: AgentPlaces
     url: str
-    pin: str
+    tls: ClientFlags
 
     def use(self, code: str, for_good: bool = False, trouble: str = "") -> HostCode:
         """See `use_code`. Raises Conflict if this host is one of another server."""
-        ask = partial(use_code, self.url, self.pin, code, for_good=for_good, trouble=trouble)
+        ask = partial(use_code, self.url, self.tls, code, for_good=for_good, trouble=trouble)
         try:
             return trio.run(ask, self.places.given_token(), self.places.certificates())
         except NotAuthenticated as error:

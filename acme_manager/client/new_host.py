@@ -9,6 +9,7 @@ import httpx
 
 from acme_manager.client.checks.probe import parse_check, probe
 from acme_manager.client.config.model import CommonSection
+from acme_manager.client.flags import ClientFlags
 from acme_manager.client.server.access import RenewedToken, access_for_code
 from acme_manager.client.server.manager import HostCode, ManagerRefused, open_manager
 from acme_manager.client.server.report import this_host
@@ -18,7 +19,7 @@ __all__ = ["HostCode", "is_served", "use_code"]
 
 
 async def use_code(
-    url: str, pin: str, code: str, token: str = "", folder: Path | None = None, *, for_good: bool, trouble: str
+    url: str, tls: ClientFlags, code: str, token: str = "", folder: Path | None = None, *, for_good: bool, trouble: str
 ) -> HostCode:
     """Return what a code is for. `for_good`: this host uses it, or says which `trouble` is in the way.
 
@@ -26,7 +27,7 @@ async def use_code(
     the server says against the code, and NotAuthenticated if it refuses the token.
     """
     tokens = RenewedToken().tokens(folder, token) if token else ()
-    way = access_for_code(f"{url}/api/v1", pin, tokens, os.environ)
+    way = access_for_code(f"{url}/api/v1", tls, tokens, os.environ)
     async with open_manager(way, CommonSection()) as manager:
         try:
             return await manager.use_code(code, this_host() if for_good else "", trouble)

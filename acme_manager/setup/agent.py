@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from difflib import SequenceMatcher
 from pathlib import Path
@@ -17,18 +18,22 @@ import yaml
 
 from acme_manager.client.config.load import load_client
 from acme_manager.client.config.model import CommonSection
+from acme_manager.config import dotenv
 from acme_manager.config.document import Steps
 from acme_manager.domain.installation import FOLDER, ServerKind, entry_lines, identity_in, paths_for
 from acme_manager.domain.pasted import unwrapped
 from acme_manager.errors import Conflict, InvalidRequest
 from acme_manager.files import Inside, read_text, replace_text
 from acme_manager.proxies import proxy_for, variables_in
-from acme_manager.setup.files import NOT_WRITABLE, with_variable, write
+from acme_manager.setup.files import FLAGS, NOT_WRITABLE, with_variable, write
 from acme_manager.setup.web_servers.change import Edit, text_of
-from acme_manager.setup.yaml_text import with_item, with_value
+from acme_manager.setup.yaml_text import with_block_item, with_item, with_value, without_key
 
 _PLAIN = re.compile(r"[\w./*@:+-]+")
 _UNITS = [f"{one}/systemd/system/acme-manager-client.service" for one in ("usr/lib", "etc")]
+_SERVED_SUFFIXES = (".fullchain.pem", ".combined.pem", ".crt")
+_PIN_FLAG, _PULL_FLAG = "client.tls-pinned-key", "client.pull-only"
+CERT_FLAG, KEY_FLAG = "client.tls-cert-file", "client.tls-key-file"
 
 
 @attrs.frozen
@@ -65,18 +70,51 @@ class AgentPlaces:
 
     def write_access(self, url: str, pin: str, token: str, environ: Mapping[str, str]) -> None:
         """Write how the agent reaches its server, also through a proxy. Only root can read the token and passwords."""
-        for file in (self.token, self.defaults):
-            file.parent.mkdir(parents=True, exist_ok=True)
-        text = read_text(self.defaults) if self.defaults.exists() else ""
-        flags = ["-client.pull-only", *([f"-client.tls-pinned-key={pin}"] if pin else [])]
+        self.token.parent.mkdir(parents=True, exist_ok=True)
+        self._set_variables({"ACME_MANAGER_URL": f"{url}/api/v1"})
+        self._set_flags({_PULL_FLAG: True, _PIN_FLAG: pin})
         proxy = proxy_for(url, environ)
-        variables = {"ACME_MANAGER_URL": f"{url}/api/v1", "FLAGS": " ".join(flags)}
-        for name, value in (variables | (variables_in(environ) if proxy else {})).items():
-            text = with_variable(text, name, value)
-        write(self.defaults, text.lstrip("\n").encode())
+        if proxy:
+            self._set_variables(variables_in(environ))
         if proxy and proxy.has_password:
             self.defaults.chmod(0o600)
         replace_text(self.token, f"{token}\n")
+
+    def client_certificate(self) -> tuple[str, str]:
+        """Return the files of the client certificate and its key in the service's flags; empty if there are none."""
+        values = {name: words[-1].rpartition("=")[2] for name, words in self._flags()}
+        return values.get(CERT_FLAG, ""), values.get(KEY_FLAG, "")
+
+    def write_client_certificate(self, certificate_file: str, key_file: str) -> None:
+        """Have the service authenticate with a client certificate."""
+        self._set_flags({CERT_FLAG: certificate_file, KEY_FLAG: key_file})
+
+    def _flags(self) -> Sequence[tuple[str, list[str]]]:
+        """Return the service's flags: the name of each, and its one or two words. Raises Conflict."""
+        try:
+            variables = dotenv.read(self.defaults, literal=True) if self.defaults.exists() else {}
+            words = shlex.split(variables.get(FLAGS, ""))
+        except ValueError as error:
+            raise Conflict(f"{self.defaults} can't be read: {error}. Correct it, and run this again") from None
+        flags: list[tuple[str, list[str]]] = []
+        for word in words:
+            if word.startswith("-") or not flags:
+                flags.append((word.lstrip("-").partition("=")[0], []))
+            flags[-1][1].append(word)
+        return flags
+
+    def _set_flags(self, values: Mapping[str, str | bool]) -> None:
+        """Set some of the service's flags, and keep the others. An empty value removes a flag."""
+        words = [word for name, flag_words in self._flags() if name not in values for word in flag_words]
+        words += [f"-{name}" if value is True else f"-{name}={value}" for name, value in values.items() if value]
+        self._set_variables({FLAGS: shlex.join(words)})
+
+    def _set_variables(self, variables: Mapping[str, str]) -> None:
+        self.defaults.parent.mkdir(parents=True, exist_ok=True)
+        text = read_text(self.defaults) if self.defaults.exists() else ""
+        for name, value in variables.items():
+            text = with_variable(text, name, value)
+        write(self.defaults, text.lstrip("\n").encode())
 
     def is_of(self, url: str) -> bool:
         """Return whether the agent is one of this server."""
@@ -119,9 +157,28 @@ class AgentPlaces:
                     if own and own != entry.get("post_cmd_run", own) and "reload" not in present["common"]:
                         text = with_value(text, ("common", "reload"), True)
                     return _completed(text, ("certificate", index), one, entry)
-            return with_item(text, ("certificate",), dict(entry))
+            return with_block_item(text, ("certificate",), dict(entry))
         except InvalidRequest as error:
             raise Conflict(f"'{error.where}' in {self.config} {error}") from None
+
+    def without_check(self, text: str, check: str, files: Collection[Path]) -> str:
+        """Return the configuration in which the entries of these files no longer expect to be served at `check`.
+
+        The entries themselves stay, because other services may use their files. Raises Conflict.
+        """
+        stems = {str(file).removesuffix(suffix) for file in files for suffix in _SERVED_SUFFIXES}
+        for index, entry in enumerate(yaml.safe_load(text).get("certificate") or ()):
+            written = entry.get("check") or []
+            checks = written if isinstance(written, list) else written.replace(",", " ").split()
+            if check not in checks or str(self.certificates() / identity_in(entry)) not in stems:
+                continue
+            remaining = [address for address in checks if address != check]
+            steps = ("certificate", index, "check")
+            try:
+                text = with_value(text, steps, remaining) if remaining else without_key(text, steps)
+            except InvalidRequest as error:
+                raise Conflict(f"'{error.where}' in {self.config} {error}") from None
+        return text
 
     def _common(self) -> CommonSection | None:
         """Return the settings of the agent that is there."""

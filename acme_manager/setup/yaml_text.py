@@ -33,6 +33,47 @@ def with_item(text: str, steps: Steps, item: Any) -> str:
     return _checked(text, _inserted(text, node, _inline(item), _inline(item)), steps, [*(old or ()), item])
 
 
+def with_block_item(text: str, steps: Steps, item: dict[str, Any]) -> str:
+    """Like `with_item`, but in block style, so that people can append further items. A flow list keeps its style."""
+    if _find(text, steps) is None:
+        text = with_value(text, steps, None)
+    node, parent = _find(text, steps), _find(text, steps[:-1])
+    if isinstance(node, yaml.SequenceNode) and node.value:
+        items = [*_at(yaml.safe_load(text), steps), item]
+        return _checked(text, _inserted(text, node, _item_lines(item).removeprefix("- "), _inline(item)), steps, items)
+    if node is None or not isinstance(parent, yaml.MappingNode) or parent.flow_style:
+        return with_value(text, steps, [item])
+    start, end = node.start_mark.index, _end(node)  # of `[]`, `null` or nothing
+    head = text[:start].rstrip(" ")
+    lines = _indented(_item_lines(item), parent.value[0][0].start_mark.column + 2)
+    return _checked(text, _after_line(head + text[end:], len(head), lines), steps, [item])
+
+
+def without_key(text: str, steps: Steps) -> str:
+    """Return the text without the key at a path, whose mapping must have other keys. Raises InvalidRequest as above."""
+    parent = _find(text, steps[:-1])
+    mapping = _at(yaml.safe_load(text), steps[:-1])
+    pairs = parent.value if isinstance(parent, yaml.MappingNode) else []
+    keys = [key.value for key, _ in pairs]
+    after = text
+    if steps[-1] in keys:
+        index = keys.index(steps[-1])
+        if index == 0:
+            start, end = pairs[0][0].start_mark.index, pairs[1][0].start_mark.index
+        elif isinstance(parent, yaml.MappingNode) and parent.flow_style:
+            start, end = _end(pairs[index - 1][1]), _end(pairs[index][1])
+        else:
+            start = text.rfind("\n", 0, pairs[index][0].start_mark.index) + 1
+            end = text.find("\n", _end(pairs[index][1]) - 1) + 1 or len(text)
+        after = text[:start] + text[end:]
+    return _checked(text, after, steps[:-1], {key: value for key, value in mapping.items() if key != steps[-1]})
+
+
+def _item_lines(item: Any) -> str:
+    """Return an item of a list in block style."""
+    return "- " + _indented(as_lines(item), 2).lstrip(" ")
+
+
 def _checked(before: str, after: str, steps: Steps, value: Any) -> str:
     """Make sure that the text has changed in nothing else. An alias, for instance, would change in two places."""
     wanted = inner = copy(yaml.safe_load(before) or {})

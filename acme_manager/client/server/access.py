@@ -61,13 +61,22 @@ def access(flags: ClientFlags, environ: Mapping[str, str]) -> Access:
         tls=_tls(flags),
         environ=environ,
         verified=not flags.tls_skip_verify,
+        client_certificate_file=flags.client_cert_file,
     )
 
 
-def access_for_code(url: str, pins: str, tokens: Sequence[str], environ: Mapping[str, str]) -> Access:
-    """Return how a host reaches the server that it has a code for, with its own tokens if any. Raises ConfigInvalid."""
-    tls, (token, *earlier) = _tls(ClientFlags(tls_pinned_key=pins)), tokens or ("",)
-    return Access(urls=_reachable((url,), environ), token=token, earlier=tuple(earlier), tls=tls, environ=environ)
+def access_for_code(url: str, flags: ClientFlags, tokens: Sequence[str], environ: Mapping[str, str]) -> Access:
+    """Return how `setup` reaches the server, with the TLS settings in `flags`. Raises ConfigInvalid."""
+    token, *earlier = tokens or ("",)
+    return Access(
+        urls=_reachable((url,), environ),
+        token=token,
+        earlier=tuple(earlier),
+        tls=_tls(flags),
+        environ=environ,
+        client_certificate_file=flags.client_cert_file,
+        for_setup=True,
+    )
 
 
 def _urls(flags: ClientFlags, environ: Mapping[str, str]) -> tuple[str, ...]:

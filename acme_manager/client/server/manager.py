@@ -76,6 +76,7 @@ class HostCode(msgspec.Struct, frozen=True):
     names: Sequence[str]
     entry: Mapping[str, Any]
     token: str
+    key_type: str = ""  # of the issued certificate; older servers do not send it
 
 
 class Manager:
@@ -107,7 +108,7 @@ class Manager:
         """
         body = {"code": code, "host": host, "trouble": trouble}
         found = await self._change("POST", "/invitation/host", body, patience=READ_TIMEOUT)
-        return self._read(lambda it: HostCode(it["owner"], it["names"], it["certificate"], it["token"]), found)
+        return self._read(_host_code, found)
 
     async def acme_key(self) -> AcmeKey:
         """Return our token's ACME key."""
@@ -240,7 +241,7 @@ class Manager:
             try:
                 response = await self._send(method, path, None, patience)
             except httpx.HTTPError as error:
-                trouble = why_none(self._urls[0], error)
+                trouble = why_none(self._urls[0], error, self._access)
                 self._turn_to_the_next()
             else:
                 if response.status_code not in {*_AGAIN, *self._common.http_client_retry_status_code}:
@@ -282,13 +283,13 @@ class Manager:
         for _ in self._access.urls:
             try:
                 response = await self._send(method, path, body, patience or self._common.certificate_timeout)
-            except _UNSENT as error:
-                trouble = why_none(self._urls[0], error)
-                self._turn_to_the_next()
-                continue
             except httpx.HTTPError as error:
-                why = why_none(self._urls[0], error)
-                raise ManagerUnavailable(f"{method} {path} was sent, but its outcome is unknown: {why}") from error
+                trouble = why_none(self._urls[0], error, self._access)
+                # With TLS 1.3, a client learns only after sending that the handshake has failed.
+                if isinstance(error, _UNSENT) or str(error) == NEEDS_CERTIFICATE:
+                    self._turn_to_the_next()
+                    continue
+                raise ManagerUnavailable(f"{method} {path} was sent, but its outcome is unknown: {trouble}") from error
             # A renewal that was carried out would be carried out again.
             changing = _LEADERLESS if path == "/certificate/renew" else (*_LEADERLESS, _CUT_OFF)
             if response.status_code == httpx.codes.SERVICE_UNAVAILABLE and _problem(response).get("type") in changing:
@@ -367,6 +368,12 @@ async def open_manager(
         yield Manager(access, common, client, preference)
 
 
+def _host_code(document: Mapping[str, Any]) -> HostCode:
+    entry = document["certificate"]
+    key_type = document.get("key_type") or entry.get("key_type", "")
+    return HostCode(document["owner"], document["names"], entry, document["token"], key_type)
+
+
 def _event(document: Mapping[str, Any]) -> Event:
     wished = {str(name): int(at) for name, at in document.get("redeliver", {}).items()}
     return Event(str(document["digest"]), document["changed"] is True, wished)
@@ -422,20 +429,25 @@ _API = "/api/v1"
 _WRONG_PLACE = "is -client.manager-url the address of the server's API?"
 
 
-def why_none(server: str, error: httpx.HTTPError) -> str:
+def why_none(server: str, error: httpx.HTTPError, access: Access | None = None) -> str:
     """Return why there was no answer from a server."""
     said = " in time" if isinstance(error, httpx.TimeoutException) else f": {str(error) or type(error).__name__}"
     # A proxy that is known tells of it itself.
     if isinstance(error, httpx.ConnectTimeout) or any(isinstance(one, socket.gaierror) for one in causes(error)):
         way = f"{urlsplit(server).scheme}_proxy (for a service in /etc/default, and restart it)"
         return f"{server} did not answer{said}; if only a proxy leads there, set {way}"
-    return f"{server} did not answer{said}{_remedy(error)}"
+    return f"{server} did not answer{said}{_remedy(error, access)}"
 
 
-def _remedy(error: httpx.HTTPError) -> str:
-    how = how_to_apply("acme-manager-client")
+def _remedy(error: httpx.HTTPError, access: Access | None) -> str:
+    how = " for `setup`, and run it again" if access and access.for_setup else how_to_apply("acme-manager-client")
     if isinstance(error, httpx.ProxyError):
         return "; the agent reads that variable when it starts"
+    if str(error) == NEEDS_CERTIFICATE and access and access.client_certificate_file:
+        return (
+            f"; it has refused {access.client_certificate_file}. Append the intermediate certificates to that file, "
+            "and check that their root is in the server's tls.client_ca_file"
+        )
     if str(error) == NEEDS_CERTIFICATE:
         return f"; set -client.tls-cert-file and -client.tls-key-file{how}"
     if (untrusted := distrust(error)) is None:
@@ -530,6 +542,8 @@ class Access:
     tls: ssl.SSLContext | None = None  # None: the system's CAs are trusted
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # specifies proxies
     verified: bool = True  # whether the servers have to prove by TLS who they are
+    client_certificate_file: str = ""  # for error messages
+    for_setup: bool = False  # advice refers to the flags of `setup`, not those of the service
 
 
 @attrs.define(eq=False)

@@ -15,11 +15,12 @@ from acme_manager.setup.web_servers.change import (
     Change,
     WebServer,
     WebServerRefused,
-    covers,
     edited,
+    others_than,
     require_all,
     text_of,
 )
+from acme_manager.setup.web_servers.key_types import REPLACE_ALL, KeyPolicy, SiteCertificate, covers
 
 _PLACE = re.compile(r"\((/[^()\n]+):(\d+)\)")
 _END = re.compile(r"^[ \t]*</VirtualHost>[^\n]*\n?", re.MULTILINE | re.IGNORECASE)
@@ -28,6 +29,9 @@ _PORT = re.compile(r":\d+(?=\s|$)|(?<=[^:\d])$")
 _NAMES = re.compile(r"^[ \t]*Server(?:Name|Alias)[ \t]+([^\n#]+)", re.MULTILINE | re.IGNORECASE)
 _WITH_TLS = re.compile(r"^[ \t]*SSLEngine[ \t]+on\b", re.MULTILINE | re.IGNORECASE)
 _FILES = re.compile(r"^[ \t]*SSLCertificate(?:Key|Chain)?File\b[^\n]*\n", re.MULTILINE | re.IGNORECASE)
+_CERTIFICATE = re.compile(r'^[ \t]*SSLCertificateFile[ \t]+("[^"\n]*"|\S+)', re.MULTILINE | re.IGNORECASE)
+_KEY = re.compile(r'^[ \t]*SSLCertificateKeyFile[ \t]+("[^"\n]*"|\S+)', re.MULTILINE | re.IGNORECASE)
+_CHAIN = re.compile(r"^[ \t]*SSLCertificateChainFile\b", re.MULTILINE | re.IGNORECASE)
 _REDIRECT = re.compile(r"^[ \t]*(?:Redirect|RewriteRule)\b[^\n]*https:", re.MULTILINE | re.IGNORECASE)
 _RED_HAT, _ENABLED = Path("/etc/httpd"), Path("/etc/apache2")
 
@@ -43,18 +47,22 @@ class _Site(msgspec.Struct, frozen=True):
         return frozenset(word.partition(":")[0] for word in words)
 
 
-def find(names: Sequence[str], paths: Sequence[str]) -> Change:
+def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE_ALL) -> Change:
     """Return what has Apache serve these names with a certificate and its key. Raises WebServerRefused."""
     program = "httpd" if _RED_HAT.is_dir() else "apachectl"  # which only starts and stops it on Red Hat
     sites = _sites(run([program, "-t", "-D", "DUMP_VHOSTS"]))
     own = [one for one in sites if any(covers(names, name) for name in one.names)]
     port, lines = "443", f"\tSSLCertificateFile {paths[0]}\n\tSSLCertificateKeyFile {paths[1]}\n"
+    previous: list[SiteCertificate] = []
     if encrypted := [one for one in own if _WITH_TLS.search(one.text)]:
         served = [name for one in encrypted for name in one.names]
         require_all(served, names, f"a virtual host of their own in {encrypted[0].path}")
-        parts = {one: one.text.split("\n", 1) for one in encrypted}
-        changed = {one: f"{head}\n{lines}{_FILES.sub('', rest)}" for one, (head, rest) in parts.items()}
-        port = next(iter(re.findall(r":(\d+)(?=[\s>])", parts[encrypted[0]][0])), port)
+        changed = {}
+        for tls_site in encrypted:
+            reviewed = policy.review(_certificate_files(tls_site), paths[0], names)
+            previous += reviewed
+            changed[tls_site] = _with_certificate(tls_site, lines, paths[0], reviewed)
+        port = next(iter(re.findall(r":(\d+)(?=[\s>])", encrypted[0].text.partition("\n")[0])), port)
     else:
         plain = own or [one for one in sites if not one.names] or sites[:1]
         site = next((one for one in plain if not _REDIRECT.search(one.text)), None)
@@ -76,7 +84,36 @@ def find(names: Sequence[str], paths: Sequence[str]) -> Change:
         edits=edited(texts),
         check=f"127.0.0.1:{port}",
         module="" if "ssl_module" in run([program, "-M"]) else _module(),
+        previous=others_than(paths[0], previous),
     )
+
+
+def _certificate_files(site: _Site) -> Sequence[Path]:
+    server_root = _RED_HAT if _RED_HAT.is_dir() else _ENABLED
+    return [server_root / file.strip('"') for file in _CERTIFICATE.findall(site.text)]
+
+
+def _with_certificate(site: _Site, new_lines: str, new_file: str, reviewed: Sequence[SiteCertificate]) -> str:
+    """Return the virtual host with the new certificate, and of the others only those that stay.
+
+    Raises WebServerRefused if a certificate that stays depends on a separate chain file.
+    """
+    files, keys = _CERTIFICATE.findall(site.text), _KEY.findall(site.text)
+    blocks = [] if new_file in files else [new_lines]
+    for index, certificate in enumerate(reviewed):
+        if files[index] == new_file and new_lines not in blocks:
+            blocks.append(new_lines)
+        if not certificate.stays:
+            continue
+        if _CHAIN.search(site.text):
+            raise WebServerRefused(
+                f"the SSLCertificateChainFile in {site.path} would also apply to the new certificate: append that "
+                f"chain to {certificate.path}, remove the directive, and run the command again"
+            )
+        key = keys[index] if index < len(keys) else files[index]  # Apache matches them by their order
+        blocks.append(f"\tSSLCertificateFile {files[index]}\n\tSSLCertificateKeyFile {key}\n")
+    head, body = site.text.split("\n", 1)
+    return f"{head}\n{''.join(blocks)}{_FILES.sub('', body)}"
 
 
 def _module() -> str:

@@ -11,33 +11,45 @@ from acme_manager.setup.web_servers.change import (
     Change,
     WebServer,
     WebServerRefused,
-    covers,
     edited,
+    others_than,
     require_all,
     text_of,
 )
+from acme_manager.setup.web_servers.key_types import REPLACE_ALL, KeyPolicy, SiteCertificate, covers
 
 CONFIG = Path("/etc/caddy/Caddyfile")
 _SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
 _TLS = re.compile(r"^[ \t]*tls\b[^\n{]*\n", re.MULTILINE)
+_TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]+[^\n{]*\n", re.MULTILINE)
 
 
-def find(names: Sequence[str], paths: Sequence[str]) -> Change:
+def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE_ALL) -> Change:
     """Return what has Caddy serve these names with a certificate and its key. Raises WebServerRefused."""
     text, line = text_of(CONFIG), f"\ttls {' '.join(paths)}\n"
     sites = list(_SITE.finditer(text))
+    previous: list[SiteCertificate] = []
     if own := [one for one in sites if any(covers(names, _host(address)) for address in _listed(one))]:
         served = [_host(address) for one in own for address in _listed(one)]
         require_all(served, names, f"a site of their own in {CONFIG}")
         after = text
-        for one in reversed(own):  # so that places before it stay
-            after = after[: one.start("body")] + line + _TLS.sub("", one["body"]) + after[one.end("body") :]
+        for site in reversed(own):  # from the end, so that earlier offsets stay valid
+            present = list(_TLS_FILES.finditer(site["body"]))
+            reviewed = policy.review((Path(directive["certificate"]) for directive in present), paths[0], names)
+            previous += reviewed
+            lines = [
+                directive[0]
+                for directive, certificate in zip(present, reviewed, strict=True)
+                if certificate.stays or directive[0] == line
+            ]
+            body = "".join(lines if line in lines else [line, *lines]) + _TLS.sub("", site["body"])
+            after = after[: site.start("body")] + body + after[site.end("body") :]
     else:
         plain = next((one for one in sites if _listed(one) in (["http://"], [":80"])), None)
         if plain is None:
             raise WebServerRefused(f"{CONFIG} has no site for {names[0]}, nor one for `:80`")
         after = f"{text.rstrip()}\n\n{', '.join(names)} {{\n{line}{plain['body']}}}\n"
-    return Change(edits=edited({CONFIG: after}), check="127.0.0.1:443")
+    return Change(edits=edited({CONFIG: after}), check="127.0.0.1:443", previous=others_than(paths[0], previous))
 
 
 def _listed(site: re.Match[str]) -> list[str]:

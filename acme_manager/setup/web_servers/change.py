@@ -12,6 +12,7 @@ from acme_manager.domain.installation import ServerKind
 from acme_manager.errors import AcmeManagerError
 from acme_manager.setup.files import write
 from acme_manager.setup.host_commands import SYSTEMD, found, run
+from acme_manager.setup.web_servers.key_types import KeyPolicy, SiteCertificate, covers
 
 _UNITS = Path("/usr/lib/systemd/system")
 UNLESS_STOPPED = "try-reload-or-restart"  # a stopped web server reads its files when it starts
@@ -44,12 +45,13 @@ def edited(texts: Mapping[Path, str]) -> Sequence[Edit]:
 class Change(msgspec.Struct, frozen=True, kw_only=True):
     """What makes a server use a certificate, and where it serves that from then on: `host:port`.
 
-    `module` is one of Apache's that it needs for that.
+    `module` is an Apache module to enable. `previous` lists the other certificates that the changed sites had.
     """
 
     edits: Sequence[Edit]
     check: str
     module: str = ""
+    previous: Sequence[SiteCertificate] = ()
 
 
 class WebServer(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +66,7 @@ class WebServer(msgspec.Struct, frozen=True, kw_only=True):
     names: Sequence[str]
     test: Sequence[str]
     reload: Sequence[str]
-    find: Callable[[Sequence[str], Sequence[str]], Change]
+    find: Callable[[Sequence[str], Sequence[str], KeyPolicy], Change]
 
     @property
     def is_here(self) -> bool:
@@ -103,10 +105,9 @@ class WebServer(msgspec.Struct, frozen=True, kw_only=True):
             raise
 
 
-def covers(patterns: Iterable[str], name: str) -> bool:
-    """Return whether a name is among others, which may begin with `*.` or `.`, as in certificates or `server_name`."""
-    wildcard = f"*.{name.partition('.')[2]}"
-    return any(one in {name, wildcard} or (one.startswith(".") and f".{name}".endswith(one)) for one in patterns)
+def others_than(path: str, certificates: Iterable[SiteCertificate]) -> Sequence[SiteCertificate]:
+    """Return the certificates without the one at `path`, and without duplicates."""
+    return list(dict.fromkeys(certificate for certificate in certificates if certificate.path != Path(path)))
 
 
 def require_all(served: Iterable[str], names: Sequence[str], apart: str) -> None:

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
 
 from acme_manager.domain.installation import NGINX
+from acme_manager.setup.certbot import lineage_of, without_certbot_comments
 from acme_manager.setup.host_commands import run
 from acme_manager.setup.web_servers.change import (
     Change,
     WebServer,
     WebServerRefused,
-    covers,
     edited,
+    others_than,
     require_all,
     text_of,
 )
+from acme_manager.setup.web_servers.key_types import REPLACE_ALL, KeyPolicy, SiteCertificate, covers
 
 _FILE = re.compile(r"^# configuration file (.+):$", re.MULTILINE)
 _CERTIFICATE, _KEY = "ssl_certificate", "ssl_certificate_key"
@@ -54,18 +56,56 @@ class _Site(msgspec.Struct, frozen=True):
         return any(one.words[1:2] and one.words[1].startswith("30") for one in self.all("return"))
 
 
-def find(names: Sequence[str], paths: Sequence[str]) -> Change:
+def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE_ALL) -> Change:
     """Return what has nginx serve these names with a certificate and its key. Raises WebServerRefused."""
     files = {Path(name): text_of(Path(name)) for name in _FILE.findall(run(["nginx", "-T"]))}
-    sites = [_Site(path, block) for path, text in files.items() for block in _servers(parse(text))]
+    parsed = {path: parse(text) for path, text in files.items()}
+    sites = [_Site(path, block) for path, directives in parsed.items() for block in _servers(directives)]
     chosen, change = _chosen(sites, names)
+    main_file = next(iter(files))
+    inherited = [inner for block in parsed[main_file] if block.words[0] == "http" for inner in block.inner]
     texts = {site.path: files[site.path] for site in chosen}
-    for site in reversed(chosen):  # so that places before it stay
-        texts[site.path] = change(texts[site.path], site, names, paths)
-    return Change(edits=edited(texts), check=next((place for site in chosen for place in _served(site)), ""))
+    previous: list[SiteCertificate] = []
+    for site in reversed(chosen):  # from the end, so that earlier offsets stay valid
+        present = _pairs(site.block.inner) or (_pairs(inherited) if site.has_tls else [])
+        reviewed = policy.review((main_file.parent / pair.certificate for pair in present), paths[0], names)
+        staying = [pair for pair, certificate in zip(present, reviewed, strict=True) if certificate.stays]
+        before = texts[site.path]
+        after = change(before, site, names, _Pair(*paths), staying)
+        if change is _with_certificate:
+            previous += reviewed
+            if not any(lineage_of(certificate.path) for certificate in reviewed if certificate.stays):
+                block_end = site.block.end + len(after) - len(before)
+                block = without_certbot_comments(after[site.block.start : block_end])
+                after = after[: site.block.start] + block + after[block_end:]
+        texts[site.path] = after
+    check = next((place for site in chosen for place in _served(site)), "")
+    return Change(edits=edited(texts), check=check, previous=others_than(paths[0], previous))
 
 
-_Changing = Callable[[str, _Site, Sequence[str], Sequence[str]], str]
+class _Pair(msgspec.Struct, frozen=True):
+    """The files of a certificate and its key, as the configuration names them."""
+
+    certificate: str
+    key: str
+
+    @property
+    def lines(self) -> Sequence[str]:
+        return [f"{_CERTIFICATE} {_quoted(self.certificate)};", f"{_KEY} {_quoted(self.key)};"]
+
+
+def _quoted(path: str) -> str:
+    return f'"{path}"' if re.search(r"[\s;{}#']", path) else path
+
+
+def _pairs(directives: Sequence[Directive]) -> Sequence[_Pair]:
+    """Return the certificates among the directives. nginx matches certificates and keys by their order."""
+    certificates = [directive.words[1] for directive in directives if directive.words[0] == _CERTIFICATE]
+    keys = [directive.words[1] for directive in directives if directive.words[0] == _KEY]
+    return [_Pair(certificate, key) for certificate, key in zip(certificates, keys, strict=False)]
+
+
+_Changing = Callable[[str, _Site, Sequence[str], _Pair, Sequence[_Pair]], str]
 
 
 def _chosen(sites: Sequence[_Site], names: Sequence[str]) -> tuple[Sequence[_Site], _Changing]:
@@ -87,9 +127,9 @@ def _chosen(sites: Sequence[_Site], names: Sequence[str]) -> tuple[Sequence[_Sit
     raise WebServerRefused(f"nginx has no `server` block for {names[0]} that does more than redirect")
 
 
-def _with_twin(text: str, site: _Site, names: Sequence[str], paths: Sequence[str]) -> str:
+def _with_twin(text: str, site: _Site, names: Sequence[str], new: _Pair, staying: Sequence[_Pair]) -> str:
     """Return the text with a second block like this one, for these names alone."""
-    if paths[0] in (one.words[1] for one in site.all(_CERTIFICATE)):
+    if new.certificate in (one.words[1] for one in site.all(_CERTIFICATE)):
         return text
     lines = [
         *(
@@ -98,8 +138,7 @@ def _with_twin(text: str, site: _Site, names: Sequence[str], paths: Sequence[str
             if "ssl" in one.words
         ),
         f"server_name {' '.join(names)};",
-        f"{_CERTIFICATE} {paths[0]};",
-        f"{_KEY} {paths[1]};",
+        *(line for pair in (new, *staying) for line in pair.lines),
     ]
     body = text[site.block.opened : site.block.end]
     for one in reversed(site.block.inner):
@@ -107,30 +146,33 @@ def _with_twin(text: str, site: _Site, names: Sequence[str], paths: Sequence[str
             start, end = one.start - site.block.opened, one.end - site.block.opened
             body = re.sub(r"\n[ \t]*\Z", "", body[:start]) + body[end:]
     begin = "".join(f"\n\t{line}" for line in lines)
-    return f"{text[: site.block.end]}\n\nserver {{{begin}{body}{text[site.block.end :]}"
+    return f"{text[: site.block.end]}\n\nserver {{{begin}{without_certbot_comments(body)}{text[site.block.end :]}"
 
 
-def _with_certificate(text: str, site: _Site, _names: Sequence[str], paths: Sequence[str]) -> str:
-    """Return the text in which a block has this certificate, in the place of all others."""
-    replaced = dict(zip((_CERTIFICATE, _KEY), paths, strict=True))
-    present = [one for name in replaced for one in site.all(name)]
+def _with_certificate(text: str, site: _Site, _names: Sequence[str], new: _Pair, staying: Sequence[_Pair]) -> str:
+    """Return the text in which the block has the new certificate, and of the others only those that stay."""
     lines = [] if site.has_tls else [f"listen {one} ssl;" for one in _new_listens(site)]
-    if {one.words[0] for one in present} == set(replaced):
-        text = _replaced(text, present, replaced)
+    present = _pairs(site.block.inner)
+    if not present:  # a certificate in the block hides all that it has inherited
+        lines += [line for pair in (new, *staying) for line in pair.lines]
+    elif set(present) <= set(staying):
+        lines += new.lines
     else:
-        lines += [f"{name} {path};" for name, path in replaced.items()]
+        text = _replaced(text, site, new, {present.index(pair) for pair in staying})
     first = site.block.inner[0].start if site.block.inner else site.block.opened
     indentation = re.search(r"[ \t]*\Z", text[:first])
     added = "".join(f"\n{indentation[0] if indentation else ''}{line}" for line in lines)
     return text[: site.block.opened] + added + text[site.block.opened :]
 
 
-def _replaced(text: str, present: Sequence[Directive], replaced: Mapping[str, str]) -> str:
-    seen = {name: min(one.start for one in present if one.words[0] == name) for name in replaced}
-    for one in sorted(present, key=lambda one: -one.start):
-        name = one.words[0]
-        new = f"{name} {replaced[name]};" if one.start == seen[name] else ""  # one pair for each type of key
-        text = text[: one.start] + new + text[one.end :]
+def _replaced(text: str, site: _Site, new: _Pair, staying: Collection[int]) -> str:
+    """Put the new pair in place of the first pair whose index is not in `staying`, and remove further such pairs."""
+    replacements: list[tuple[Directive, str]] = []
+    for name, line in zip((_CERTIFICATE, _KEY), new.lines, strict=True):
+        first, *others = (directive for index, directive in enumerate(site.all(name)) if index not in staying)
+        replacements += [(first, line), *((directive, "") for directive in others)]
+    for directive, line in sorted(replacements, key=lambda replacement: -replacement[0].start):
+        text = text[: directive.start] + line + text[directive.end :]
     return text
 
 

@@ -7,14 +7,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import yaml
 
 from acme_manager.cli import setup_host
 from acme_manager.client.run import RunResult
 from acme_manager.client.server.manager import HostCode
 from acme_manager.setup.agent import AgentPlaces, SetUpFacts, kept
-from acme_manager.setup.web_servers import nginx
+from acme_manager.setup.web_servers import change, nginx
 from acme_manager.setup.web_servers.change import WebServer
 from tests.parts.program import find_program
+from tests.parts.self_signed import write_certificate
 
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
 Setup = Callable[..., tuple[int, str]]
@@ -52,20 +54,74 @@ def test_a_host_without_a_web_server_is_told_what_to_do(setup: Setup, monkeypatc
     assert "-web-server=none" in said
 
 
-def test_who_has_certbot_hears_what_becomes_of_its_certificate(
-    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    site, folder = tmp_path / "site", "/etc/letsencrypt/live/a.test"
-    site.write_text(
-        f"server {{ listen 443 ssl; server_name a.test;\n"
-        f"ssl_certificate {folder}/fullchain.pem;\nssl_certificate_key {folder}/privkey.pem; }}\n"
-    )
-    before = site.read_text()
+@pytest.fixture(name="nginx_site")
+def fixture_nginx_site(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """nginx's only file, on a host where the set-up succeeds: only the server and nginx's commands are replaced."""
+    site = tmp_path / "site"
     monkeypatch.setattr(nginx, "run", lambda _: f"# configuration file {site}:\n")
-    code, said = setup()
-    assert (code, site.read_text()) == (1, before)
-    assert "certbot's certificate stays in its folder" in said
-    assert "-yes" in said.splitlines()[-1]
+    monkeypatch.setattr(change, "run", lambda _: "")
+    monkeypatch.setattr(setup_host.ThisHost, "install", lambda _: RunResult())
+
+    async def is_served(*_: object) -> bool:
+        return True
+
+    monkeypatch.setattr(setup_host, "is_served", is_served)
+    return site
+
+
+def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str) -> Path:
+    """Have the server offer a certificate for a.test, and install its file as the agent would."""
+    key_type = {"RSA": "rsa2048", "ECDSA": "ec256"}[algorithm]
+    code = HostCode("alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": name}, "token", key_type)
+    monkeypatch.setattr(setup_host.ThisHost, "use", lambda *_: code)
+    file = AgentPlaces(root).certificates() / f"{name}.fullchain.pem"
+    write_certificate(file, algorithm, ["a.test"])
+    file.with_name(f"{name}.key").touch()
+    return file
+
+
+def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    live = tmp_path / "etc/letsencrypt/live"
+    for lineage, name in (("a.test-0001", "a.test"), ("b.test", "b.test")):
+        write_certificate(live / lineage / "cert.pem", "RSA", [name])
+        write_certificate(live / lineage / "fullchain.pem", "RSA", [name])
+    (tmp_path / "run/systemd/system").mkdir(parents=True)
+    (tmp_path / "usr/lib/systemd/system").mkdir(parents=True)
+    (tmp_path / "usr/lib/systemd/system/certbot.timer").touch()
+    block = (
+        "server {{\n listen 443 ssl; # managed by Certbot\n server_name {0};\n"
+        " ssl_certificate {1}/fullchain.pem; # managed by Certbot\n"
+        " ssl_certificate_key {1}/privkey.pem; # managed by Certbot\n}}\n"
+    )
+    other_site = block.format("b.test", live / "b.test")
+    nginx_site.write_text(block.format("a.test", live / "a.test-0001") + other_site)
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+
+    code, output = setup("-yes")
+    assert code == 0, output
+    assert "clients that support only RSA can no longer connect" in output
+    assert "  certbot delete --cert-name a.test-0001\n" in output
+    assert "--cert-name b.test" not in output
+    assert "systemctl disable --now certbot.timer" in output
+    assert nginx_site.read_text().endswith(other_site)
+    assert "Certbot" not in nginx_site.read_text().removesuffix(other_site)
+
+
+def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    files = {}
+    for name, algorithm in (("old", "RSA"), ("ecc", "ECDSA"), ("new", "RSA")):
+        files[name] = offer(monkeypatch, tmp_path, name, algorithm)
+        code, output = setup("-yes")
+        assert code == 0, output
+    assert f"{files['old']} is no longer served for a.test" in output
+    assert {name for name, file in files.items() if str(file) in nginx_site.read_text()} == {"ecc", "new"}
+    entries = yaml.safe_load(AgentPlaces(tmp_path).config.read_text())["certificate"]
+    assert {entry["name"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
 
 
 def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(

@@ -76,3 +76,14 @@ def test_an_entry_that_is_there_gets_what_another_web_server_or_a_repeated_setup
         assert written["certificate"] == [{**entry, "formats": formats, **reload}]
         both = yaml.safe_load(places.with_entry({**entry, **more, "post_cmd_run": "systemctl reload haproxy"}, {}))
         assert both == {**written, "common": {**written["common"], "reload": True}}
+
+
+def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_path: Path) -> None:
+    places = AgentPlaces(tmp_path)
+    places.defaults.parent.mkdir(parents=True)
+    places.defaults.write_text('FLAGS="-log.level debug -client.tls-pinned-key=old -client.tls-key-file /old.key"\n')
+    assert places.client_certificate() == ("", "/old.key")
+    places.write_access("https://manager.test", "", "token", {})
+    places.write_client_certificate("/new.crt", "/new.key")
+    flags = "-log.level debug -client.pull-only -client.tls-cert-file=/new.crt -client.tls-key-file=/new.key"
+    assert f"FLAGS='{flags}'\n" in read_text(places.defaults)

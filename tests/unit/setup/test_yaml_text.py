@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from acme_manager.errors import InvalidRequest
-from acme_manager.setup.yaml_text import with_item, with_value
+from acme_manager.setup.yaml_text import with_block_item, with_item, with_value, without_key
 
 FILE = """\
 # ours
@@ -92,3 +92,26 @@ def test_every_key_of_the_example_can_be_changed() -> None:
     text = Path("config/example.yml").read_text()
     for section in ("common", "issuer", "storage"):
         assert yaml.safe_load(with_value(text, (section, "x", "y"), "z"))[section]["x"] == {"y": "z"}
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["a: 1\n", "list:", "list:\n", "list: []\n", "list: null # none yet\n", "list:\n  - {name: first}\n"],
+)
+def test_mapping_is_added_in_block_style_so_that_the_list_can_be_continued(text: str) -> None:
+    written = with_block_item(text, ("list",), {"name": "second", "formats": ["der"]})
+    assert written.endswith("\n  - name: second\n    formats: [der]\n")
+    assert yaml.safe_load(f"{written}  - name: third\n")["list"][-1] == {"name": "third"}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("- a: 1 # kept\n  b: 2\n  c: 3\n", "- a: 1 # kept\n  c: 3\n"),
+        ("- a: 1\n  b:\n    - x\n    - y", "- a: 1\n"),
+        ("- b: 2\n  c: 3\n", "- c: 3\n"),
+        ("- {a: 1, b: [2], c: 3}\n", "- {a: 1, c: 3}\n"),
+    ],
+)
+def test_key_is_removed_and_the_rest_of_the_text_stays(before: str, after: str) -> None:
+    assert without_key(f"list:\n{before}", ("list", 0, "b")) == f"list:\n{after}"

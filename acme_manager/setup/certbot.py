@@ -1,0 +1,60 @@
+"""Taking over from certbot: find the certificates that it still renews, and tell the user how to stop that."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from acme_manager.setup.web_servers.key_types import SiteCertificate, covers, read_leaf
+
+_LIVE = "etc/letsencrypt/live"
+_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
+_UNIT_FOLDERS = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
+_TIMERS = ("certbot.timer", "certbot-renew.timer", "snap.certbot.renew.timer")  # Debian, Red Hat, snap
+
+
+def without_certbot_comments(text: str) -> str:
+    """Remove the comments that certbot appends to its lines in nginx's configuration."""
+    return _COMMENT.sub("", text)
+
+
+def lineage_of(file: Path) -> Path | None:
+    """Return certbot's folder for a certificate (`…/letsencrypt/live/NAME`) if the file is in one."""
+    return file.parent if file.parent.match("letsencrypt/live/*") else None
+
+
+def superseded_lineages(root: Path, names: Sequence[str], previous: Sequence[SiteCertificate]) -> Sequence[Path]:
+    """Return certbot's folders whose certificates the new one replaces in the web server, or covers completely."""
+    found = [lineage_of(certificate.path) for certificate in previous]
+    for file in sorted((root / _LIVE).glob("*/cert.pem")):
+        leaf = read_leaf(file)
+        if leaf is not None and all(covers(names, str(name)) for name in leaf.names):
+            found.append(file.parent)
+    staying = {lineage_of(certificate.path) for certificate in previous if certificate.stays}
+    return [folder for folder in dict.fromkeys(found) if folder is not None and folder not in staying]
+
+
+def how_to_stop(root: Path, lineages: Sequence[Path]) -> Sequence[str]:
+    """Return the instructions that stop certbot from renewing the certificates in these folders."""
+    lines = []
+    for folder in lineages:
+        lines += [
+            f"certbot still renews its certificate {folder.name}. Check that no other service uses it, then delete it:",
+            f"  grep -Rls {shlex.quote(f'{folder}/')} /etc --exclude-dir=letsencrypt --exclude-dir=set-ups",
+            f"  certbot delete --cert-name {shlex.quote(folder.name)}",
+        ]
+    if lines:
+        timer = _renewal_timer(root)
+        stop = f"run: systemctl disable --now {timer}" if timer else "remove its cron job"
+        lines.append(f"When `certbot certificates` lists nothing any more, {stop}")
+    return lines
+
+
+def _renewal_timer(root: Path) -> str:
+    """Return the systemd timer that runs certbot; empty if there is none, or if systemd does not run."""
+    if not (root / "run/systemd/system").is_dir():
+        return ""
+    installed = (timer for timer in _TIMERS if any((root / folder / timer).exists() for folder in _UNIT_FOLDERS))
+    return next(installed, "")
