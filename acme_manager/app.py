@@ -127,7 +127,8 @@ def make_issuers(
         if config.type == VAULT_PKI:
             metrics, engine = IssuanceMetrics.on(context.registry), vault.pki(config.engine)
             elsewhere = partial(revoked_elsewhere, storage, whole.vault.certificate_prefix)
-            return nullcontext(PkiIssuer(config, engine, metrics, context.clock, elsewhere))
+            built_in = whole.embedded is not None
+            return nullcontext(PkiIssuer(config, engine, metrics, context.clock, elsewhere, built_in=built_in))
         key = keys.ACCOUNT.at(whole.vault.certificate_prefix, config.name)
         accounts = AccountPlace(storage, key, ring.format)
         return open_issuer(config, whole.common, whole.environ, context.registry, context.clock, accounts)

@@ -375,6 +375,26 @@ class AccountRefused(IssuanceFailed):
     """The CA does not accept our account, or refuses to register one: every order there would fail."""
 
 
+class PrivateCaFault(IssuanceFailed):
+    """A private CA can't sign any request: its CA certificate, its key, the role or a permission is missing."""
+
+
+class CertificateRejected(IssuanceFailed):
+    """An issued certificate has failed validation, and must not be stored. `chain` is its PEM text.
+
+    `ca_at_fault` is false if the request itself has to change, so that no fallback CA is asked.
+    """
+
+    def __init__(self, message: str, chain: str, *, ca_at_fault: bool = True) -> None:
+        super().__init__(message)
+        self.chain = chain
+        self.ca_at_fault = ca_at_fault
+
+    def of_issuer(self, name: str) -> CertificateRejected:
+        """Return the same error, with the issuer's name in its message."""
+        return CertificateRejected(f"issuer '{name}': {self}", self.chain, ca_at_fault=self.ca_at_fault)
+
+
 class IssuanceTimedOut(IssuanceFailed):
     """The order was not completed in the time allowed for an issuance."""
 

@@ -314,6 +314,7 @@ class OrderRequest:
     identifiers: tuple[Identifier, ...]
     csr: bytes = attrs.field(repr=False)
     days: int = 0
+    not_after: datetime | None = None  # an exact expiry, which `days` approximates; for CAs that can honor it
     profile: str = ""
     replaces: str = attrs.field(default="", repr=False)
 
@@ -352,6 +353,7 @@ class IssuerFacts(msgspec.Struct, frozen=True, kw_only=True):
     profiles: Mapping[str, str] = {}  # name to description; empty if the CA has none
     renewal_info: bool = False  # whether it supports RFC 9773
     account: str = ""  # URL of our account
+    private_ca: bool = False  # whether it signs without validating names
     new_ca_since: int = 0  # when the issuer began to use this CA instead of another, in Unix milliseconds
 
 
@@ -412,10 +414,13 @@ class Issuer(Protocol):
         """Ask how far an order is."""
 
     async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
-        """Send the CSR: a second time only if the CA has evidently not accepted it."""
+        """Send the CSR: a second time only if the CA has evidently not accepted it.
+
+        A private CA raises InvalidRequest for a CSR with other identities, and CertificateRejected.
+        """
 
     async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
-        """Fetch the certificate. Raises OrderLost if it is not what was requested."""
+        """Fetch the certificate, which has passed domain/validation.py. Raises OrderLost if it does not pass."""
 
     async def give_up(self, challenges: Sequence[Challenge]) -> None:
         """Tell the CA that nobody will prove these. Raises no errors of the CA."""

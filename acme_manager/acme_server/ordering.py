@@ -33,6 +33,7 @@ from acme_manager.domain.request import listed
 from acme_manager.domain.restrictions import allows_issuer, refused_names
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import Scope, Token, end_of
+from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.errors import (
     AcmeManagerError,
     InvalidRequest,
@@ -158,6 +159,8 @@ class Ordering:
                 raise AcmeProblem("orderNotReady", "this order has another CSR already: create a new order")
             return order
         check_csr(parse_csr(text), main_name_first(order, text))
+        if self.services.issuers.is_private_ca(order.issuer):
+            check_csr_for_private_ca(parse_csr(text).der, order.identifiers)
         self._check_names(token, order.issuer, order.identifiers)
         account, key = replace(account, owner=token.username), parse_csr(text).key.partition("-")[0]
         name = await self.lineage.name(

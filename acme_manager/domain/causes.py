@@ -55,6 +55,8 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
 REFUSED_KEY = "key"  # there is no certificate for it, or none any more: others know it, or the CA wants new ones
 CAA, CHALLENGE = "caa", "challenge"
+PRIVATE_CA = "private_ca"
+_WRONG_CERTIFICATE = "wrong_certificate"
 _PAUSED = "paused"
 _ACCOUNT = "account"
 _BY_PROBLEM: Mapping[str, tuple[str, Cure]] = {  # RFC 8555 section 6.7
@@ -85,7 +87,7 @@ def classify(error: errors.AcmeManagerError) -> Cause:
     """Return the cause of an error that an issuance raised."""
     name, cure = _kind(error)
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
-    elsewhere = cure is Cure.ANOTHER_CA or name in {_PAUSED, _ACCOUNT}
+    elsewhere = cure is Cure.ANOTHER_CA or name in {_PAUSED, _ACCOUNT, PRIVATE_CA, _WRONG_CERTIFICATE}
     return Cause(
         name=name, cure=cure, sentence=str(error), retry_after=error.retry_after, counted=counted, elsewhere=elsewhere
     )
@@ -132,6 +134,10 @@ def _of_refusal(error: errors.IssuanceFailed) -> tuple[str, Cure]:
             return "timeout", Cure.ANOTHER_CA
         case errors.AccountRefused():
             return _ACCOUNT, Cure.PERSON
+        case errors.PrivateCaFault():
+            return PRIVATE_CA, Cure.PERSON
+        case errors.CertificateRejected():
+            return (_WRONG_CERTIFICATE if error.ca_at_fault else "rejected"), Cure.PERSON
         case errors.OrderLost(problem=None):  # a second order has not helped: the fault is the CA's
             return "rejected", Cure.ANOTHER_CA
     return _of_problem(error.problem)

@@ -265,7 +265,8 @@ _BUTTONS = {
     **dict.fromkeys(("caa", "dns", "credentials", "unknown_zone", "challenge"), Remedy.DNS),
     **dict.fromkeys(("rate_limit", "storage", "cluster"), Remedy.NONE),
     **dict.fromkeys(("ca_unavailable", "timeout", "paused"), Remedy.RENEW),
-    "account": Remedy.ISSUER,
+    **dict.fromkeys(("account", "private_ca"), Remedy.ISSUER),
+    "wrong_certificate": Remedy.RENEW,
 }
 _LOOK = "An agent on its host finds out what the services there show. Name others in its 'check'."
 _RENEW_NOW = "Renew it now, or wait for the next attempt."

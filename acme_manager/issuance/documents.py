@@ -9,7 +9,7 @@ base64 has stray bits at its end, and refuse a whole response for a status or an
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -19,12 +19,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from acme_manager.domain.encoded import from_json
-from acme_manager.domain.keys import alternative_names, belong_together, describe, read_csr, split_chain
-from acme_manager.domain.names import Identifier, IdentifierType
+from acme_manager.domain.keys import read_csr
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.domain.sizes import shortened_but_links
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, Problem
-from acme_manager.ports import OrderRequest, RenewalInfo
+from acme_manager.ports import RenewalInfo
 
 _DEEPEST = 3
 _MOST = 100
@@ -312,53 +311,6 @@ def root_name(chain: str) -> str:
 def linked(relation: str, links: Iterable[str]) -> Sequence[str]:
     """Return the URLs in Link headers with that relation: `alternate` for other chains, `next` for more orders."""
     return [url for link in links for url, found in _LINK.findall(link) if found.lower() == relation]
-
-
-def mismatch(chain: str, request: OrderRequest) -> str:
-    """Return why the leaf is not what was requested, or an empty string. Raises ValueError if it can't be read.
-
-    Names that the CA has added are accepted: some CAs always add one. So is what clients refuse, if it replaces another
-    certificate: then nobody seems to mind.
-    """
-    if not belong_together(chain, request.csr):
-        return "the certificate is for a different key than the CSR"
-    leaf, above = split_chain(chain)
-    if leaf == request.replaces:
-        return "the CA has not issued a new certificate, but returned the one to be replaced"
-    missing = set(request.identifiers) - set(describe(leaf).names)
-    if missing:
-        return f"the certificate does not cover {', '.join(sorted(map(str, missing)))}"
-    return "" if request.replaces else next(_refused(leaf, above, request.identifiers), "")
-
-
-def _refused(leaf: str, above: str, identifiers: Iterable[Identifier]) -> Iterator[str]:
-    """Yield why clients refuse a certificate for one of its names."""
-    names = alternative_names(x509.load_pem_x509_certificate(leaf.encode()))
-    addresses = {str(one.value) for one in names if isinstance(one, x509.IPAddress)}
-    for one in identifiers:
-        if one.type is IdentifierType.IP and one.value not in addresses:
-            yield f"clients refuse the certificate: have the CSR name IP:{one} in subjectAltName"
-    cas = x509.load_pem_x509_certificates(above.encode()) if above.strip() else ()
-    limits = [one.value for ca in cas for one in ca.extensions if isinstance(one.value, x509.NameConstraints)]
-    for name in names:
-        if isinstance(name, x509.DNSName | x509.IPAddress) and not all(_permits(one, name) for one in limits):
-            yield f"clients refuse the certificate: its CA may not certify {name.value} (nameConstraints)"
-
-
-def _permits(limits: x509.NameConstraints, name: x509.GeneralName) -> bool:
-    """Return whether a CA may certify a name (RFC 5280 section 4.2.1.10)."""
-    permitted, excluded = (
-        [_covers(one.value, name.value) for one in trees or () if type(one) is type(name)]
-        for trees in (limits.permitted_subtrees, limits.excluded_subtrees)
-    )
-    return not any(excluded) and (any(permitted) or not permitted)
-
-
-def _covers(tree: Any, name: Any) -> bool:
-    """Return whether a name is in a domain, or an address in a network."""
-    if isinstance(name, str):
-        return f".{name}".lower().endswith(tree and f".{tree.lstrip('.')}".lower())
-    return name in tree
 
 
 def read_renewal_info(document: Document, retry_after: float | None) -> RenewalInfo:

@@ -10,7 +10,14 @@ class Engine(Protocol):
     """A mounted PKI engine. storage/pki.py implements it."""
 
     async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
-        """Return the data of an answer. Raises StorageUnavailable, and IssuanceFailed with the reason of a refusal."""
+        """Return the data of a response, with its `lease_id` if it has one.
+
+        Raises StorageUnavailable, and IssuanceFailed with the engine's reason: AccountRefused for a missing permission,
+        PrivateCaFault for a lasting error with status 500.
+        """
+
+    async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
+        """Return the data at a path, or nothing if the policy does not allow reading it. Raises as `ask` does."""
 
 
 def format_serial(number: int) -> str:

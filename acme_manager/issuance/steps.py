@@ -21,9 +21,11 @@ from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.order import AcmeStatus, CaOrder, GiveUp, next_step, seen
 from acme_manager.domain.times import rfc3339
+from acme_manager.domain.validation import validate_certificate
 from acme_manager.errors import (
     AccountRefused,
     AcmeManagerError,
+    CertificateRejected,
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
@@ -39,7 +41,6 @@ from acme_manager.issuance.documents import (
     blame_lifetime,
     in_words,
     linked,
-    mismatch,
     read_authorization,
     read_chain,
     read_identities,
@@ -247,11 +248,11 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         """Fetch the certificate, with the preferred chain if the CA has it."""
         chain, others = await self._fetch_chain(order.certificate, request.csr)
         try:
-            wrong = mismatch(chain, request)
-        except (ValueError, AcmeManagerError) as error:
-            raise self._failed(f"the certificate can't be read: {error}") from error
-        if wrong:
-            raise OrderLost(f"issuer '{self.config.name}': {wrong}")
+            _validate(chain, request)
+        except CertificateRejected as rejection:
+            if rejection.__cause__ is not None:  # unreadable: another order would not help
+                raise self._failed(str(rejection)) from rejection
+            raise OrderLost(f"issuer '{self.config.name}': {rejection}") from rejection
         preferred = self.config.preferred_chain
         if not preferred or (root := root_name(chain)) == preferred:
             return IssuedChain(chain, order.certificate)
@@ -266,7 +267,8 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 try:
                     chain, _ = await self._fetch_chain(url, request.csr, retries=1)
                     offered.append(root_name(chain))
-                    if offered[-1] == preferred and not mismatch(chain, request):
+                    if offered[-1] == preferred:
+                        _validate(chain, request)
                         return IssuedChain(chain, url)
                 except (ValueError, AcmeManagerError) as error:
                     _log.info("alternate chain not available", issuer=name, url=url, reason=str(error))
@@ -443,3 +445,7 @@ def _is_like(order: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
     """Return whether an order is still to be processed, and for the same as a request."""
     same = all(order.get(name, wanted[name]) == wanted[name] for name in ("notAfter", "profile") if name in wanted)
     return same and order.get("status") in {"pending", "ready"} and read_names(order) == read_names(wanted)
+
+
+def _validate(chain: str, request: OrderRequest) -> None:
+    validate_certificate(chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import count, islice
@@ -53,11 +53,19 @@ class VaultClient:
         self.quota = Quota()
 
     async def ask(
-        self, need: Need, request: Draft, *, abandon: bool = False, once: bool = False, urgent: bool = False
+        self,
+        need: Need,
+        request: Draft,
+        *,
+        abandon: bool = False,
+        once: bool = False,
+        urgent: bool = False,
+        is_lasting: Callable[[ErrorResponse], bool] = lambda _: False,
     ) -> Answer:
         """Send a request. Retries temporary failures, unless `once` is set, and logs in again once after a 403.
 
         Raises StorageUnavailable and StorageDenied, and ErrorResponse for what only the operation can judge (400, 404).
+        `is_lasting` names further responses that are raised as they are, although their status suggests a retry.
         Repeating writes is safe, because check-and-set lets only one attempt succeed.
         """
         doubtful, early = False, urgent  # early: the first answer to another request ends a pause
@@ -73,7 +81,7 @@ class VaultClient:
                     if error.limited and not once and self.quota.opens_in_time(place):
                         self._metrics.retries.inc()
                         continue  # giving up would only cost more, as callers start anew
-                    if not may_pass(error):
+                    if not may_pass(error) or is_lasting(error):
                         error.doubtful = doubtful
                         raise
                 full = isinstance(error, ErrorResponse) and error.disk_full
@@ -146,12 +154,21 @@ class VaultClient:
 
     async def _is_denied(self, at: float, need: Need) -> bool:
         """Return whether Vault would deny that again. If it does not tell, a denial counts for ten minutes."""
+        allowed = await self._ask_policy(need)
+        return trio.current_time() < at + _DENIED_FOR if allowed is None else not allowed
+
+    async def is_allowed(self, need: Need) -> bool:
+        """Return whether the policy certainly allows an optional request. Asking is not reported as a denial."""
+        return bool(await self._ask_policy(need))
+
+    async def _ask_policy(self, need: Need) -> bool | None:
+        """Return whether the policy allows a request; None if Vault does not tell."""
         ask = partial(self._transport.adapter.post, "/v1/sys/capabilities-self", json={"paths": [need.path]})
         try:
             allowed = (await self._transport.run(ask, abandon=True))["data"][need.path]
-            return "root" not in allowed and not set(need.capability.split(", ")) <= set(allowed)
+            return "root" in allowed or set(need.capability.split(", ")) <= set(allowed)
         except (NoResponse, ErrorResponse, KeyError, TypeError):
-            return trio.current_time() < at + _DENIED_FOR
+            return None
 
     async def _is_shut_out(self) -> bool:
         """Return whether even that is denied which any token may ask that has a right to the engine."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -9,11 +10,19 @@ import attrs
 import httpx
 
 from acme_manager.build import manual
-from acme_manager.errors import AccountRefused, IssuanceFailed, StorageDenied
+from acme_manager.domain.sizes import shortened
+from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, StorageDenied
 from acme_manager.storage.client import VaultClient
 from acme_manager.storage.errors import ErrorResponse, Need
 
 _CAPABILITIES = {"GET": "read", "LIST": "list"}
+MAX_EXPLANATION_CHARACTERS = 1000
+_ERROR_LIST = re.compile(r"\d+ errors? occurred:\s*\*")  # how the server wraps the error of an engine
+_STORAGE_FAULT = re.compile(  # the engine also passes on errors of the server and of the storage below it
+    r"internal error|storage|unable to store|leader|not active|sealed|raft|context canceled|deadline exceeded"
+    r"|timed out|timeout|connection|no space left|input/output",
+    re.IGNORECASE,
+)
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -25,17 +34,40 @@ class PkiEngine:
     _request: Callable[..., httpx.Request]
 
     async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
-        """Return the data of an answer. Raises StorageUnavailable, and IssuanceFailed with the reason of a refusal."""
+        """Return the data of a response. See issuance/pki_engine.py for the errors."""
         need = Need(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
         try:
             answer = await self._client.ask(
-                need, lambda: self._request(method, f"/v1/{need.path}", json=body), abandon=method in _CAPABILITIES
+                need,
+                lambda: self._request(method, f"/v1/{need.path}", json=body),
+                abandon=method in _CAPABILITIES,
+                is_lasting=_is_fault_of_engine,
             )
         except StorageDenied as error:
             page = manual("client-certificates.md")
             raise AccountRefused(f"storage denies {need}: see {page}") from error
         except ErrorResponse as refusal:
-            told = "; ".join(refusal.errors) or "there is nothing"
-            raise IssuanceFailed(f"{refusal.whose} refuses {need}: {told}") from refusal
-        data: Mapping[str, Any] = answer.get("data") or {}
-        return data
+            error_class = PrivateCaFault if _is_fault_of_engine(refusal) else IssuanceFailed
+            raise error_class(f"{refusal.whose} refuses {need}: {_explanation(refusal)}") from refusal
+        lease = {"lease_id": answer["lease_id"]} if answer.get("lease_id") else {}
+        return {**(answer.get("data") or {}), **lease}
+
+    async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
+        """Return the data at a path, or nothing if the policy does not allow reading it. Raises as `ask` does."""
+        if not await self._client.is_allowed(Need("read", f"{self.path}/{path}")):
+            return {}
+        return await self.ask("GET", path)
+
+
+def _is_fault_of_engine(refusal: ErrorResponse) -> bool:
+    """Return whether a response with status 500 comes from the engine's own state, so that retrying can't help."""
+    text = " ".join(refusal.errors)
+    from_engine = refusal.status == httpx.codes.INTERNAL_SERVER_ERROR and _ERROR_LIST.search(text) is not None
+    return from_engine and _STORAGE_FAULT.search(text) is None
+
+
+def _explanation(refusal: ErrorResponse) -> str:
+    """Return the engine's reasons in one line. `refusal.errors` are too short for the advice that some end with."""
+    reasons = refusal.body.get("errors") or refusal.errors
+    text = "; ".join(" ".join(_ERROR_LIST.sub("", str(reason)).split()) for reason in reasons)
+    return shortened(text, MAX_EXPLANATION_CHARACTERS) or "there is nothing"

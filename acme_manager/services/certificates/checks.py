@@ -23,6 +23,7 @@ from acme_manager.domain.request import Reason
 from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.sizes import CERTIFICATE_KEY, CSR, KIB, NAMES_TEXT, check_sizes, size_of
 from acme_manager.domain.token import Token
+from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.errors import CertificateNotFound, Complaint, InvalidRequest, raise_if_any
 from acme_manager.services.issuers.issuers import Issuers
 
@@ -69,6 +70,8 @@ def check_certificate_params(
     complaints.collect(parse_labels if kept else check_labels, params.labels)
     if domain is not None and not complaints.about("san"):
         complaints.collect(check_key, params, (domain, *san), common)
+        if params.csr and not complaints.about("csr") and issuers.is_private_ca(orders_at):
+            complaints.collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
     complaints.raise_if_any()
     assert domain is not None
     asked = {name: getattr(params, name) for name in ASKED_FOR} | {"domain": domain.value}

@@ -18,9 +18,10 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
+from acme_manager.domain.causes import PRIVATE_CA
 from acme_manager.domain.keys import cut_short
 from acme_manager.domain.times import from_milliseconds, milliseconds
-from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, StorageUnavailable
+from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, PrivateCaFault, StorageUnavailable
 from acme_manager.ports import Clock, Issuer
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.issuers.issuers import Issuers
@@ -31,6 +32,7 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the last check of one CA. Times are in UTC."""
 
     error: str = ""  # what is wrong, in a sentence; empty if nothing is
+    cause: str = "ca_unavailable"  # the row of the runbook that fits the error
     directory: bool  # whether the CA's directory could be read
     since: datetime  # when it became healthy or unavailable
     checked_at: datetime
@@ -90,6 +92,7 @@ class IssuerFindings:
         at, before, ok = self._clock.now(), self._findings.get(issuer), error is None
         finding = IssuerFinding(
             error="" if error is None else str(error),
+            cause=PRIVATE_CA if isinstance(error, PrivateCaFault) else "ca_unavailable",
             directory=not isinstance(error, DirectoryUnavailable),
             since=before.since if before and before.ok is ok else at,
             checked_at=at,
@@ -171,7 +174,7 @@ class IssuerHealth:
             known, warned = (before.error, before.warning) if before else ("", "")
             now = self._findings.note(name, error, **needs)
             if now.error not in {"", known}:
-                _log.warning("issuer unavailable", issuer=name, error=now.error, told="ca_unavailable")
+                _log.warning("issuer unavailable", issuer=name, error=now.error, told=now.cause)
             if known and now.ok:
                 _log.info("issuer healthy again", issuer=name)
             if now.warning not in {"", warned}:

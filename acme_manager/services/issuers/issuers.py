@@ -65,6 +65,10 @@ class Issuers:
         """Return the CA of that name. Raises InvalidRequest."""
         return self._find(name).issuer
 
+    def is_private_ca(self, name: str) -> bool:
+        """Return whether a name stands for a CA that signs without validating names."""
+        return name in self._issuers and self._issuers[name].config.type == VAULT_PKI
+
     async def facts_of(self, name: str, within: float) -> IssuerFacts | None:
         """Return what a CA says about itself; None if it does not in so many seconds: its health check says why."""
         with trio.move_on_after(within) as scope, suppress(AcmeManagerError):
@@ -101,8 +105,7 @@ class Issuers:
 
         Both are for an issuer that asks for no proof.
         """
-        issuer = self._issuers.get(certificate.issuer)
-        if issuer is not None and issuer.config.type == VAULT_PKI:
+        if self.is_private_ca(certificate.issuer):
             return "", ""
         if certificate.dns_challenge or certificate.http_challenge:
             return certificate.dns_challenge, certificate.http_challenge

@@ -38,10 +38,12 @@ from acme_manager.domain.names import Identifier
 from acme_manager.domain.planning import life_of, renewal_date
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import format_time, milliseconds
+from acme_manager.domain.validation import validate_certificate
 from acme_manager.errors import (
     LEADERS_LOG,
     AcmeManagerError,
     CertificateNotFound,
+    CertificateRejected,
     IssuanceTimedOut,
     OrderRefused,
     RecordTooLarge,
@@ -63,6 +65,7 @@ from acme_manager.services.orders.decisions import Fate, fate, replaced
 from acme_manager.services.orders.fallback import Fallback
 from acme_manager.services.orders.open_orders import LeftRecords, OpenOrders
 from acme_manager.services.orders.records import OrderRecord, OrderRecords, Spool
+from acme_manager.services.orders.rejected import revoke_rejected
 
 _log = structlog.get_logger(__name__)
 
@@ -234,6 +237,8 @@ class Issuing:
             try:
                 return await self._order_at_ca(order)
             except AcmeManagerError as error:
+                if isinstance(error, CertificateRejected) and self.base.issuers.is_private_ca(order.issuer):
+                    await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
                 failure = await self.fallback.explained(error, order.record.ordered)
             first = first or failure
             wanted = order.record.certificate
@@ -255,6 +260,7 @@ class Issuing:
             copy = self.spool.load(wanted.id, placed.url)
             if copy and belong_together(copy, record.csr):
                 await solver.remove(placed.traces)
+                await self._validate_copy(record, copy)
                 return IssuedChain(copy, "")
         else:  # first, because hooks can be slow, and can refuse
             if isinstance(solver, DnsSolver):
@@ -280,6 +286,19 @@ class Issuing:
                 with trio.move_on_after(_FORGET_SECONDS, shield=True):
                     await self.open_orders.forget(self.open_orders.of(wanted.id))
                 raise
+
+    async def _validate_copy(self, record: OrderRecord, chain: str) -> None:
+        """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
+        request, issuer = record.request, record.ordered.issuer
+        private_ca = self.base.issuers.is_private_ca(issuer)
+        try:
+            validate_certificate(
+                chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=private_ca
+            )
+        except CertificateRejected as rejection:
+            await self.open_orders.forget(record)
+            self.spool.remove(record.certificate.id)
+            raise rejection.of_issuer(issuer) from rejection
 
     async def _ask_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
         """Return once all hooks have accepted an order. Raises OrderRefused at the first that does not.

@@ -10,16 +10,19 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Common
+from acme_manager.domain.causes import PRIVATE_CA
 from acme_manager.domain.certificate import Certificate, CertificateParams
-from acme_manager.domain.keys import asks_for_client_auth, parse_csr
+from acme_manager.domain.keys import asks_for_client_auth, check_no_hidden_names, parse_csr
 from acme_manager.domain.labels import check_labels
 from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier, registered_domain
 from acme_manager.domain.request import Finding, listed
 from acme_manager.domain.restrictions import check_token_restrictions
+from acme_manager.domain.runbook import entry_of
 from acme_manager.domain.token import Token
-from acme_manager.errors import IN_FILE, AcmeManagerError, Denied, InvalidRequest, Rejected, Unavailable
+from acme_manager.domain.validation import check_csr_for_private_ca
+from acme_manager.errors import IN_FILE, AcmeManagerError, Denied, InvalidRequest, PrivateCaFault, Rejected, Unavailable
 from acme_manager.ports import IssuerFacts
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates.checks import check_days, check_key, check_name
@@ -142,10 +145,17 @@ class AskedIssuer:
         async with self._asking:
             if self._outcome is None:
                 try:
-                    self._outcome = await self._issuers.get(self._name).facts(trio.current_time() + PATIENCE)
+                    self._outcome = await self._ask_issuer()
                 except AcmeManagerError as error:
                     self._outcome = error
         return self._outcome
+
+    async def _ask_issuer(self) -> IssuerFacts:
+        issuer, until = self._issuers.get(self._name), trio.current_time() + PATIENCE
+        facts = await issuer.facts(until)
+        if facts.private_ca:  # its facts come from the configuration, and don't show whether it can sign
+            await issuer.check(until)
+        return facts
 
     async def facts(self) -> IssuerFacts:
         """Return what the CA says about itself, for checks that need it. Raises Unavailable."""
@@ -159,7 +169,8 @@ async def look_at_issuer(issuer: AskedIssuer) -> list[Finding]:
     """Check that the CA is available and our account there is active."""
     outcome = await issuer.ask()
     if isinstance(outcome, AcmeManagerError):
-        return [Finding(check="issuer", ok=False, detail=str(outcome))]
+        remedy = entry_of(PRIVATE_CA).for_everybody if isinstance(outcome, PrivateCaFault) else ""
+        return [Finding(check="issuer", ok=False, detail=str(outcome), remedy=remedy)]
     if not outcome.account:
         remedy = f"use another issuer, or have 'unregister: true' removed from this one {IN_FILE}"
         return [Finding(check="issuer", ok=False, detail="our account at this CA is deactivated", remedy=remedy)]
@@ -193,7 +204,12 @@ async def look_at_csr(question: Question, issuer: AskedIssuer) -> list[Finding]:
     """Find a key, a common name or a usage that the CA is known to refuse: it would only do so after all challenges."""
     if not question.params.csr or complaints("key", parse_csr, question.params.csr):
         return []  # the server creates only keys that every CA accepts; what is wrong with a CSR is already reported
-    known, csr, found = known_ca((await issuer.facts()).caa_identities), parse_csr(question.params.csr), []
+    facts, csr = await issuer.facts(), parse_csr(question.params.csr)
+    if facts.private_ca:
+        if complaints("key", check_no_hidden_names, csr.der, question.names):
+            return []  # look_at_key reports that
+        return complaints("key", check_csr_for_private_ca, csr.der, question.names)
+    known, found = known_ca(facts.caa_identities), []
     if known.keys and csr.key not in known.keys:
         remedy = f"create a key of one of these types: {', '.join(sorted(known.keys))}"
         detail = f"the CA does not accept keys of type {csr.key}"

@@ -110,7 +110,7 @@ def _issuers(around: Surroundings) -> Iterator[Trouble]:
     for name, finding in around.issuer_findings.all().items():
         if not finding.ok:
             yield known_trouble(
-                f"issuer {name}", "ca_unavailable", name, why=finding.error, since=finding.since, page="issuers"
+                f"issuer {name}", finding.cause, name, why=finding.error, since=finding.since, page="issuers"
             )
         if finding.warning:
             yield known_trouble(f"account at {name}", "profile", name, why=finding.warning, page="issuers")

@@ -78,7 +78,9 @@ async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certific
     request = OrderRequest(identifiers=names, csr=make_csr(KEY, names))
     await check(engine, request, "name IP:10.1.2.3 in subjectAltName")
     with capture_logs() as logs:
-        await check(engine, attrs.evolve(request, replaces="its predecessor"), "")
+        await check(
+            engine, attrs.evolve(request, replaces=signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))), ""
+        )
     assert "name IP:10.1.2.3 in subjectAltName" in logs[0]["reason"]
 
 

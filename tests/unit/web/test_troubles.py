@@ -38,6 +38,8 @@ CAUSES = {
     "ca_unavailable": errors.IssuerUnavailable("it does not answer"),
     "timeout": errors.IssuanceTimedOut("it took longer than 2 s"),
     "account": errors.AccountRefused("the account is deactivated"),
+    "private_ca": errors.PrivateCaFault("unknown role: clients"),
+    "wrong_certificate": errors.CertificateRejected("the certificate does not cover www.example.com", ""),
     "paused": errors.IssuanceFailed("refused", Problem(f"{ACME}rateLimited", "see https://ca.test/unpause")),
     "caa": errors.IssuanceFailed("refused", Problem(f"{ACME}caa", "forbidden")),
     "dns": errors.DnsFailed("the record is not visible"),
@@ -73,7 +75,7 @@ async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the
                 (told,) = (await admin.json()).json["wrong"]
                 assert told["condition"]["cause"] == cause
                 assert told["condition"]["advice"].startswith(known.others or known.advice)
-                if cause in {"hook", "response", "storage", "ca_unavailable"}:
+                if cause in {"hook", "response", "storage", "ca_unavailable", "private_ca"}:
                     assert known.for_everybody in await explained.get_data(as_text=True)
                 broken.clear()  # somebody has done that
                 answer = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())

@@ -1,0 +1,168 @@
+"""Signing with a role of a PKI engine, and the health check of that role."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from typing import Any, TypeVar
+
+import structlog
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.chain import describe_chain
+from acme_manager.domain.house_ca import is_root
+from acme_manager.domain.keys import asks_for_client_auth, read_csr
+from acme_manager.domain.validation import check_csr_for_private_ca, validate_certificate
+from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault
+from acme_manager.issuance.pki_engine import Engine
+from acme_manager.ports import Clock, OrderRequest
+
+T = TypeVar("T")
+_log = structlog.get_logger(__name__)
+
+SET_UP_TIMEOUT_SECONDS = 30.0  # for the leader to mount the engine of the built-in CA, at its first start
+SET_UP_POLL_SECONDS = 0.25
+MIN_LIFETIME_SECONDS = 60
+
+# The engine reports its errors only as text.
+_CA_EXPIRES = re.compile(r"beyond the expiration of the CA certificate at ([\dT:-]+Z)")
+_NOT_SET_UP = re.compile(r"no handler for route|unsupported path|unknown role|no default issuer")
+_CSR_MISSING = '"csr"'
+
+
+class PkiSigner:
+    """Has a role sign CSRs, and tells a fault of the CA from a refusal of one request.
+
+    `built_in` is true if this server sets up the engine itself, which may still be under way at its first start.
+    """
+
+    def __init__(self, config: IssuerConfig, engine: Engine, clock: Clock, *, built_in: bool) -> None:
+        self._config = config
+        self._engine = engine
+        self._clock = clock
+        self._set_up_deadline = math.inf if built_in else -math.inf
+
+    async def sign(self, request: OrderRequest, until: float) -> str:
+        """Return the validated chain in PEM, without the root if there is an intermediate.
+
+        Raises InvalidRequest for a CSR with other identities, PrivateCaFault, CertificateRejected, IssuanceFailed if
+        the role does not allow the request, and StorageUnavailable.
+        """
+        check_csr_for_private_ca(request.csr, request.identifiers)
+        signed = await self._once_set_up(lambda: self._request_signature(request), until)
+        leaf, authorities = signed["certificate"], signed.get("ca_chain") or [signed["issuing_ca"]]
+        self._validate(_joined(leaf, *authorities), request)
+        self._check_not_expired(_expiry_of(authorities[0]))  # an issuer can be told to sign beyond its expiry
+        if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
+            raise self._lease_fault()
+        if asks_for_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
+            _log.warning("the CA has left out clientAuth, which the CSR asks for", issuer=self._config.name)
+        if len(authorities) > 1 and is_root(authorities[-1]):
+            authorities = authorities[:-1]
+        return _joined(leaf, *authorities)
+
+    async def check(self, until: float) -> None:
+        """Check that the role can sign, without signing anything. Raises PrivateCaFault, StorageUnavailable.
+
+        Without permission to read the role, this assumes that it makes no leases and uses the default issuer.
+        """
+        await self._once_set_up(self._probe, until)
+        role = await self._engine.read_if_allowed(f"roles/{self._config.role}")
+        if role.get("generate_lease"):
+            raise self._lease_fault()
+        try:
+            authority = await self._engine.ask("GET", f"issuer/{role.get('issuer_ref') or 'default'}/json")
+        except IssuanceFailed:  # there is no default issuer: the probe has shown that the role has another
+            return
+        self._check_not_expired(_expiry_of(authority["certificate"]))
+
+    async def _probe(self) -> None:
+        """Send a request without a CSR. The engine complains about that only after it has found role, CA and key."""
+        try:
+            await self._ask_to_sign({})
+        except PrivateCaFault:
+            raise
+        except IssuanceFailed as refusal:
+            if _CSR_MISSING not in str(refusal):
+                raise self._fault(str(refusal)) from refusal
+
+    async def _once_set_up(self, action: Callable[[], Awaitable[T]], until: float) -> T:
+        """Run an action, and repeat it for a while if the built-in CA has never worked and is still being set up."""
+        self._set_up_deadline = min(self._set_up_deadline, trio.current_time() + SET_UP_TIMEOUT_SECONDS)
+        while True:
+            try:
+                result = await action()
+            except PrivateCaFault as fault:
+                out_of_time = trio.current_time() + 2 * SET_UP_POLL_SECONDS >= min(self._set_up_deadline, until)
+                if out_of_time or not _NOT_SET_UP.search(str(fault)):
+                    raise
+                await trio.sleep(SET_UP_POLL_SECONDS)
+            else:
+                self._set_up_deadline = -math.inf
+                return result
+
+    async def _request_signature(self, request: OrderRequest) -> Mapping[str, Any]:
+        csr = read_csr(request.csr).public_bytes(Encoding.PEM).decode()
+        try:
+            return await self._ask_to_sign({"csr": csr, **self._lifetime(request)})
+        except IssuanceFailed as refusal:
+            # By default, an engine refuses a lifetime beyond that of its CA instead of shortening it.
+            ca_expiry = _CA_EXPIRES.search(str(refusal))
+            if ca_expiry is None:
+                raise
+            self._check_not_expired(datetime.fromisoformat(ca_expiry[1]))
+            return await self._ask_to_sign({"csr": csr, "not_after": ca_expiry[1]})
+
+    def _lifetime(self, request: OrderRequest) -> Mapping[str, str]:
+        """Return the parameter for the lifetime. Vault limits `ttl` to the role's maximum, but not `not_after`."""
+        if request.not_after is not None:
+            seconds = math.ceil((request.not_after - self._clock.now()).total_seconds())
+            return {"ttl": f"{max(seconds, MIN_LIFETIME_SECONDS)}s"}
+        return {"ttl": f"{24 * request.days}h"} if request.days else {}
+
+    async def _ask_to_sign(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        try:
+            return await self._engine.ask("POST", f"sign/{self._config.role}", body)
+        except IssuanceFailed as refusal:
+            if isinstance(refusal, PrivateCaFault | AccountRefused) or _NOT_SET_UP.search(str(refusal)):
+                raise self._fault(str(refusal)) from refusal
+            raise IssuanceFailed(f"issuer '{self._config.name}': {refusal}") from refusal
+
+    def _validate(self, chain: str, request: OrderRequest) -> None:
+        name = self._config.name
+        try:
+            tolerated = validate_certificate(
+                chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=True
+            )
+        except CertificateRejected as rejection:
+            raise rejection.of_issuer(name) from rejection
+        if tolerated:
+            _log.warning("the CA has signed what clients may refuse", issuer=name, reason=tolerated[0])
+
+    def _check_not_expired(self, ca_expiry: datetime) -> None:
+        if ca_expiry <= self._clock.now():
+            engine = self._config.engine
+            raise self._fault(f"the CA certificate of the engine '{engine}' expired on {ca_expiry:%Y-%m-%d %H:%M} UTC")
+
+    def _lease_fault(self) -> PrivateCaFault:
+        role = f"{self._config.engine}/roles/{self._config.role}"
+        return self._fault(
+            "the role has generate_lease=true, so the engine would revoke its certificates whenever this server's "
+            f"token ends, for example at each restart. Run: vault patch {role} generate_lease=false"
+        )
+
+    def _fault(self, reason: str) -> PrivateCaFault:
+        return PrivateCaFault(f"issuer '{self._config.name}': {reason}")
+
+
+def _joined(*certificates: str) -> str:
+    return "".join(f"{certificate.strip()}\n" for certificate in certificates)
+
+
+def _expiry_of(certificate: str) -> datetime:
+    return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc

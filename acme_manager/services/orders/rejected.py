@@ -1,0 +1,47 @@
+"""Revocation of a certificate that a private CA has issued, and that has failed validation."""
+
+from __future__ import annotations
+
+import structlog
+from msgspec.structs import replace
+
+from acme_manager.domain.certificate import StoredCertificate
+from acme_manager.domain.keys import split_chain
+from acme_manager.errors import AcmeManagerError, StorageUnavailable
+from acme_manager.services.certificates.revocation import NOT_REVOKED, Revocations
+from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion, facts_of
+from acme_manager.services.orders.records import OrderRecord
+
+_log = structlog.get_logger(__name__)
+
+
+async def revoke_rejected(revocations: Revocations, record: OrderRecord, chain: str) -> None:
+    """Revoke the leaf of a rejected chain, or queue its revocation if the CA fails. Errors are only logged.
+
+    The requester has the private key, and the engine hands out every certificate that it stores. So discarding the
+    certificate is not enough.
+    """
+    try:
+        leaf, _ = split_chain(chain)
+        if leaf == record.replaces:  # the CA has returned the certificate that is in use
+            return
+        certificate = replace(record.certificate, issued_by=record.ordered.issuer)
+        await _revoke_or_queue(revocations, StoredCertificate(certificate=certificate, cert=leaf))
+    except (AcmeManagerError, ValueError) as error:
+        _log.error(
+            "rejected certificate not revoked: revoke it in the PKI engine",
+            key=record.certificate.key,
+            issuer=record.ordered.issuer,
+            certificate=chain,
+            error=str(error),
+        )
+
+
+async def _revoke_or_queue(revocations: Revocations, stored: StoredCertificate) -> None:
+    try:
+        await revocations.revoker.revoke(stored)
+    except (*NOT_REVOKED, StorageUnavailable) as error:
+        now = revocations.revoker.base.clock.now()
+        never_stored = CertificateVersion(version=0, created=now, destroyed=True)
+        version = ReadVersion(facts=facts_of(never_stored, stored, now), stored=stored)
+        await revocations.unrevoked.add(version, None, error)
