@@ -21,7 +21,7 @@ from werkzeug.datastructures import Headers
 from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response as WerkzeugResponse
 
-from acme_manager.api import audit, certificates, cluster, issuers, operations, system, teams, tokens
+from acme_manager.api import audit, certificates, cluster, emergencies, issuers, operations, system, teams, tokens
 from acme_manager.api import hosts as reports
 from acme_manager.api.auth import bearer_of, sends_token
 from acme_manager.api.capacity import EXTENSION as SHARES
@@ -44,6 +44,7 @@ _REST_OF_BODY = 5.0  # seconds that a client has to send the rest of a request t
 _ROUTES = (
     certificates.routes,
     certificates.check_routes,
+    emergencies.routes,
     reports.event_routes,
     reports.finding_routes,
     reports.routes,

@@ -156,8 +156,16 @@ class AttemptAnswer(msgspec.Struct, frozen=True, kw_only=True):
 AttemptsAnswer = list[AttemptAnswer]
 
 
+class CreateQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """Options of a certificate request."""
+
+    refuse_revoked_key: Annotated[
+        bool, Meta(description="Refuse a CSR with the key of a revoked certificate, whatever the revocation reason")
+    ] = False
+
+
 @routes.post("")
-@describe({201: CertificateAnswer}, body=CertificateParams, problems=(*WRITE, 403, 409, 429, 500))
+@describe({201: CertificateAnswer}, body=CertificateParams, query=CreateQuery, problems=(*WRITE, 403, 409, 429, 500))
 @on_leader("certificate.request")
 async def create_certificate() -> Response:
     """Request a certificate.
@@ -166,6 +174,8 @@ async def create_certificate() -> Response:
     same certificate gets 429. If the caller disconnects, the issuance continues. Requires the scope `create`.
     """
     caller, params = await _asked(CertificateParams, Scope.CREATE)
+    if is_set(current_request().args, "refuse_revoked_key"):
+        services().certificates.refuse_revoked_key(params.csr)
     return _certificate(await services().certificates.request(caller, params), caller, 201)
 
 

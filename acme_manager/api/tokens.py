@@ -266,8 +266,10 @@ def note_revoked(token: Token) -> None:
     request.audited, request.changed = token.id, _whose(token)
 
 
-async def revoke_noted(tokens: Iterable[Token], known: Mapping[str, str] | None = None) -> None:
-    """Revoke tokens, each with an entry in the audit log, and forget the hosts that have reported with them.
+async def revoke_noted(
+    tokens: Iterable[Token], known: Mapping[str, str] | None = None, *, dismiss_hosts: bool = True
+) -> None:
+    """Revoke tokens, each with an entry in the audit log; with `dismiss_hosts`, forget the hosts they were made for.
 
     Other machines with such a host's name are back with their next report. `known` are the marks of the tokens that the
     caller has seen, by ID. Raises what Tokens.revoke raises.
@@ -276,7 +278,9 @@ async def revoke_noted(tokens: Iterable[Token], known: Mapping[str, str] | None 
     for token in tokens:
         await services().tokens.revoke(token.id, known=(known or {}).get(token.id, ""))
         services().audit.note(action="token.revoke", object=token.id, detail=_whose(token), status=200, **sender)
-        await services().host_records.dismiss([one for one in services().reports.all().values() if is_from(one, token)])
+        if dismiss_hosts:
+            reports = services().reports.all().values()
+            await services().host_records.dismiss([report for report in reports if is_from(report, token)])
 
 
 def _whose(token: Token) -> str:

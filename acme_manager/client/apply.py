@@ -26,7 +26,7 @@ from acme_manager.client.files.layout import clashes
 from acme_manager.client.hooks import can_revoke_later
 from acme_manager.client.planning import PlannedStep, StepKind
 from acme_manager.client.record.record import PAUSES, Delivery, KnownCertificate
-from acme_manager.client.server.manager import ManagerRefused, OrderFailed, as_requested, params_of
+from acme_manager.client.server.manager import KeyRefused, ManagerRefused, OrderFailed, as_requested, params_of
 from acme_manager.client.server.report import listed_elsewhere
 from acme_manager.client.tools import Tools
 from acme_manager.domain.certificate import EDITED, Certificate, StoredCertificate
@@ -90,7 +90,7 @@ class StepRunner:
             return StepResult(step=step, problem=f"{last.problem}; {again} systemctl reload acme-manager-client")
         what = {"step": str(step.action), "certificate": step.identity}
         try:
-            await self._actions[step.action](step)
+            await self._with_key_retry(step)
         except OrderUnderWay as error:
             _log.info("step under way", **what, reason=str(error))
             self.tools.metrics.steps.labels(step.action, "under way").inc()
@@ -111,6 +111,24 @@ class StepRunner:
             _log.info("step done", **what, reason=step.reason)
             self.tools.metrics.steps.labels(step.action, "success").inc()
         return StepResult(step=step)
+
+    async def _with_key_retry(self, step: PlannedStep) -> None:
+        """Carry out a step. If its key is refused, for example after a revocation, order once more with a new key."""
+        try:
+            await self._actions[step.action](step)
+        except KeyRefused as refusal:
+            if self.tools.config.common.certificate_keyfile_no_generate:
+                advice = "certificate_keyfile_no_generate is set: replace the key file, then reload the agent"
+                refusal.args = (f"{refusal}; {advice}",)
+                raise
+            _log.info("key refused, generating a new key", certificate=step.identity, reason=str(refusal))
+            refused_csr = refusal.csr
+        else:
+            return
+        if step.identity in self.failed:  # a device has to generate a new key, too
+            self.failed[step.identity] = replace(self.failed[step.identity], csr="")
+        order = self._create if step.present is None else self._remake
+        await order(replace(step, new_key=True, refused_csr=refused_csr))
 
     @property
     def _actions(self) -> Mapping[StepKind, Callable[[PlannedStep], Awaitable[None]]]:
@@ -138,8 +156,10 @@ class StepRunner:
     async def _create(self, step: PlannedStep) -> None:
         wanted = _wanted(step)
         key = await self._key(step)
+        params = await self._params(wanted, key)
+        may_change_key = not (step.new_key or self.tools.config.common.certificate_keyfile_no_generate)
         try:
-            stored = await self.tools.manager.create(await self._params(wanted, key))
+            stored = await self.tools.manager.create(params, refuse_revoked_key=may_change_key)
         except ManagerRefused as refusal:
             if refusal.status != httpx.codes.CONFLICT:
                 raise
@@ -401,7 +421,7 @@ class StepRunner:
                 raise StepFailed("there is no key file, and certificate_keyfile_no_generate is set")
         kind = wanted.key_type or DEFAULT_KEY_TYPE
         used = step.present.csr if step.new_key and step.present is not None else ""
-        keep = partial(self.tools.files(step.identity).new_key, used=used)
+        keep = partial(self.tools.files(step.identity).new_key, used=step.refused_csr or used)
         return await trio.to_thread.run_sync(new_key if common.certificate_dir is None else keep, kind)
 
     async def _fitting(self, step: PlannedStep, stored: StoredCertificate) -> str:

@@ -70,6 +70,7 @@ class PlannedStep(msgspec.Struct, frozen=True, kw_only=True):
     at: float = 0.0  # Unix time, for SCHEDULE
     replaced_by: str = ""  # for a certificate that is held: what the configuration lists in its place
     spared: str = ""  # for REMAKE: why the old certificate is not revoked, whatever `revoke_on_update` says
+    refused_csr: str = ""  # with `new_key`: a request whose key the server or the CA has just refused
 
     def __str__(self) -> str:
         return f"{self.action} {self.identity}: {self.reason}"
@@ -397,7 +398,7 @@ def _step_for(situation: Situation, one: Subject) -> PlannedStep:
         return _creation(common, wanted, one)
     changed = remade_for(common, wanted, present)
     if changed or _is_leaked(present):
-        reason = "an operation or the CA requires a new key" if _is_leaked(present) else f"{listed(changed)} changed"
+        reason = "the server requires a new key" if _is_leaked(present) else f"{listed(changed)} changed"
         renew = _is_leaked(present) or "key_type" in changed or wanted.key_renewal is KeyRenewal.RENEW
         # There is a key to continue with on this host, or in the backup.
         usable = disk.key is FileState.PRESENT or (common.certificate_backup and not common.certificate_deploy)

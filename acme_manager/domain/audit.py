@@ -243,6 +243,9 @@ EVENTS: Mapping[str, AuditEvent] = {
     "certificate.request": AuditEvent("Requested a certificate", _CERTIFICATE),
     "certificate.update": AuditEvent("Edited a certificate", _CERTIFICATE, "what has changed"),
     "certificate.renew": AuditEvent("Renewed a certificate", _CERTIFICATE),
+    "certificate.replace_key": AuditEvent(
+        "Started to replace a key", _CERTIFICATE, "the reason, and the bulk operation"
+    ),
     "certificate.revoke": AuditEvent("Revoked a certificate", _CERTIFICATE, "the bulk action, and who began it"),
     "certificate.delete": AuditEvent("Deleted a certificate", _CERTIFICATE),
     "certificate.label": AuditEvent("Changed the labels of many certificates", "", "which labels"),
@@ -299,6 +302,7 @@ EVENTS: Mapping[str, AuditEvent] = {
     "finding.add": AuditEvent("Reported certificates from a file"),
     "finding.leave": AuditEvent("Said that a certificate of others is known", "its names", "why, and until when"),
     "host.redeliver": AuditEvent("Had a destination get its certificates again", "its owner and name"),
+    "host.lock_out": AuditEvent("Locked a host out", "its owner and name", "the reason, and what is revoked"),
     "host.invite": AuditEvent("Made a code that lets a host in", "the certificate that it is for"),
     "host.join": AuditEvent("Let a host in with a code", "its name", "the rights of its token"),
     "notification.test": AuditEvent("Tested the notifications", "name of the receiver"),

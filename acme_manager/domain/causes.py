@@ -147,10 +147,15 @@ def _of_problem(problem: errors.Problem | None) -> tuple[str, Cure]:
     """Return the kind of a problem; one with subproblems is as hard to fix as the hardest of them."""
     if problem is None:
         return "rejected", Cure.TIME
-    if any(one.code == "badCSR" and _ABOUT_KEYS.search(one.detail) for one in _leaves(problem)):
+    if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _leaves(problem)):
         return REFUSED_KEY, Cure.PERSON
     kinds = [_BY_PROBLEM.get(one.code, ("rejected", Cure.PERSON)) for one in _leaves(problem)]
     return next((kind for kind in kinds if kind[1] is Cure.PERSON), kinds[0])
+
+
+def is_key_refusal(code: str, detail: str) -> bool:
+    """Return whether a CA's problem (RFC 8555 section 6.7) says that the key of the CSR is not acceptable."""
+    return code == "badCSR" and _ABOUT_KEYS.search(detail) is not None
 
 
 def _leaves(problem: errors.Problem) -> Iterator[errors.Problem]:

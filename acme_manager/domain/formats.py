@@ -42,6 +42,7 @@ ever.
 | 16 | certificates can be found by their SHA-256 fingerprint (`leaf_sha256`); older leaders drop it with each change |
 | 17 | tokens record who created them (`created_by`); older leaders would drop that when a token is renewed |
 | 17 | reports of hosts list their CRLs; older nodes ignore the list, and agents send it again within an hour |
+| 17 | operations can require a new key for any reason (`new_key`); older leaders would renew with the same key |
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ TEAMS = 14
 CALM_OPERATIONS = 15
 SIGHTINGS = 16
 TOKEN_CREATORS = 17
+KEY_REPLACEMENTS = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"

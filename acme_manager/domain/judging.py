@@ -136,7 +136,8 @@ def _new_key(code: Code, sentence: str, facts: ConditionFacts) -> Condition:
     elif facts.host_key:
         remedy, advice = Remedy.CHANGE, "Create a new key on its host, and edit the certificate: paste the new CSR"
         advice += "." if facts.revoked else ", and have the old one revoked."
-        advice += " If an agent runs there, have an administrator replace it with a bulk action instead."
+        with_agent = "it does that at its next run" if facts.revoked else "use Replace key instead"
+        advice += f" If an agent runs there, {with_agent}."
     return Condition(code=code, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice)
 
 

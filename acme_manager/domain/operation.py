@@ -68,7 +68,7 @@ class Selector:
     labels: tuple[str, ...] = ()  # `name=value`, or `name` with any value; all must match
     ari: bool = False  # those that the CA wants renewed early (RFC 9773)
     issued_before: int = 0  # Unix milliseconds
-    keys: tuple[str, ...] = ()  # of certificates: those of a drill
+    keys: tuple[str, ...] = ()  # of certificates: those of a drill, a key replacement or a host lock-out
 
     @property
     def empty(self) -> bool:
@@ -166,6 +166,7 @@ class Operation:
     revoke: bool = False  # REPLACE: revoke the old one once the new one is stored
     reason: Reason | None = None  # for the revocation
     same_key: bool = False  # hosts may keep using a compromised key
+    new_key: bool = False  # REPLACE: hosts must generate a new key, whatever the reason
     to: str = ""  # MOVE: the other issuer
     new_key_type: str = ""  # REPLACE: of the new keys; empty: as before
     until: int = 0  # the turns of certificates are spread until then
@@ -190,7 +191,13 @@ class Operation:
     @property
     def wants_new_keys(self) -> bool:
         """Whether a CSR that was sent before the operation must not be reused."""
-        return self.kind is OperationKind.REPLACE and self.reason is Reason.keyCompromise and not self.same_key
+        compromised = self.reason is Reason.keyCompromise and not self.same_key
+        return self.kind is OperationKind.REPLACE and (self.new_key or compromised)
+
+    @property
+    def is_emergency(self) -> bool:
+        """Whether "Replace key" or "Lock this host out" has started the operation."""
+        return bool(self.selector.keys) and not self.share
 
     def covers(self, certificate: Certificate, state: RenewalState) -> bool:
         """Return whether the operation still has to process a certificate."""

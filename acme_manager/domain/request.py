@@ -43,6 +43,34 @@ class RenewParams:
 
 
 @attrs.frozen(kw_only=True)
+class ReplaceKeyParams(RenewParams):
+    """The body of POST `/api/v1/certificate/replace-key`: a certificate by `name`, or by `issuer` and `domain`.
+
+    `reason` is the revocation reason of the old certificate, by RFC 5280 number or name. With the API key, `owner` is
+    required, and `end_tokens` can have the IDs of tokens that must not read the new key: they are revoked first.
+    """
+
+    owner: str = ""
+    reason: str = "keyCompromise"
+    end_tokens: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class LockOutParams:
+    """The body of POST `/api/v1/hosts/lock-out`: the `owner` and the name of the `host`, as in its reports.
+
+    `reason` is the revocation reason, by RFC 5280 number or name. `revoke_shared_tokens` confirms that other hosts
+    with the same token lose it too. With `preview`, nothing is changed.
+    """
+
+    owner: str = ""
+    host: str = ""
+    reason: str = "keyCompromise"
+    revoke_shared_tokens: bool = False
+    preview: bool = False
+
+
+@attrs.frozen(kw_only=True)
 class TokenParams:
     """The body of POST and PUT `/api/v1/token`.
 

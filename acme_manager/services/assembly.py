@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.build import AgentPackages
 from acme_manager.ports import Clock, Cluster, RingPort, Storage
 from acme_manager.services.access.assembly import AccessServices, make_access
+from acme_manager.services.access.host_access import HostAccess
 from acme_manager.services.activity.assembly import ActivityServices, make_activity
 from acme_manager.services.audit.log import Audit, make_audit
 from acme_manager.services.base import Base, NodeContext
@@ -30,6 +31,7 @@ from acme_manager.services.limits.rate_limits import LimitServices, make_limits
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.teller import make_notifications
 from acme_manager.services.operations.actions import Operations, QuickChanges
+from acme_manager.services.operations.emergencies import Emergencies
 from acme_manager.services.operations.runs import make_operations
 from acme_manager.services.orders.issuing import make_issuing
 from acme_manager.services.preflight.check import Preflight, make_preflight
@@ -57,6 +59,8 @@ class Services(
     audit: Audit
     witness: Witness
     operations: Operations
+    emergencies: Emergencies
+    host_access: HostAccess
     quick_changes: QuickChanges
     cleanup: Cleanup
     preflight: Preflight
@@ -148,6 +152,8 @@ def make_services(
             budgets=limits.budgets,
         ),
         operations=operations,
+        emergencies=Emergencies(base=base, operations=operations, certificates=lifecycle.certificates),
+        host_access=HostAccess(base=base, reports=activity.reports, host_codes=access.host_codes),
         quick_changes=QuickChanges(
             base=base,
             issuing=issuing,

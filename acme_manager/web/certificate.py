@@ -21,7 +21,7 @@ from acme_manager.domain.certificate import FURTHER, Certificate, CertificateId,
 from acme_manager.domain.chain import Link, Parts, file_name, pkcs12_of
 from acme_manager.domain.condition import STALE, Tone, attempt_from_json
 from acme_manager.domain.judging import failed_request
-from acme_manager.domain.times import milliseconds
+from acme_manager.domain.times import milliseconds, span
 from acme_manager.domain.titles import of_certificate, title_of
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
@@ -139,6 +139,7 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         life=TimelineBar(title_of(known), entry.timeline) if entry.timeline is not None else None,
         renewal=renewal,
         attempts=shown,
+        renewal_wait=_renewal_wait(viewer, known),
         hosts=hosts,
         lookalikes=services().owners.lookalikes() if viewer.sees_all else {},
         shared=services().shared_names.of_new(known.key),
@@ -153,6 +154,14 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         guides=guides(known, server_address(), shown_key()) if readable else (),
         **_outcome(shown),
     )
+
+
+def _renewal_wait(viewer: Viewer, certificate: Certificate) -> str:
+    """Return how long the rate limit keeps the viewer from renewing, such as `48 minutes`; empty if it does not."""
+    if viewer.admin:
+        return ""
+    seconds = services().rate_limits.seconds_until_renewal(viewer.acting_for(certificate.owner), certificate)
+    return span(seconds) if seconds else ""
 
 
 async def _without_certificate(viewer: Viewer, id: CertificateId, attempts: Sequence[Mapping[str, Any]]) -> Response:

@@ -20,6 +20,7 @@ from quart import Blueprint, Response
 from acme_manager.api.bodies import decode
 from acme_manager.api.problems import problem_response
 from acme_manager.api.request import current_request, services
+from acme_manager.api.tokens import revoke_noted
 from acme_manager.domain.certificate import (
     ASKED_FOR,
     FURTHER,
@@ -48,6 +49,7 @@ from acme_manager.errors import (
     NameNotAllowed,
     RateLimited,
 )
+from acme_manager.services.access.host_access import HostToken, can_request
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.checks import read_names
 from acme_manager.services.certificates.choices import Choices
@@ -408,6 +410,7 @@ async def _remove(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
         raise InvalidRequest("choose a reason", "reason")
     if form["confirm"] not in {title_of(present), (present.name or present.domain).strip()}:
         raise InvalidRequest(f"type '{title_of(present)}' to confirm", "confirm")
+    await _revoke_host_tokens(viewer, form, present)
     await services().removal.delete(
         present.id,
         revoke=revoking,
@@ -419,8 +422,24 @@ async def _remove(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
     return go_to("certificates", said="deleting" if revoking else f"deleted {present.key}")
 
 
+async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certificate) -> None:
+    """Revoke the selected tokens of the certificate's hosts, so that their agents can't request a new certificate."""
+    selected = set(form.all("end_tokens"))
+    if not selected:
+        return
+    viewer.require_manager(certificate.owner)
+    tokens = {used.token.id: used.token for found in _tokens_by_host(certificate).values() for used in found}
+    await revoke_noted([token for id, token in tokens.items() if id in selected])
+
+
+def _tokens_by_host(certificate: Certificate) -> dict[str, list[HostToken]]:
+    reports = services().reports.of(certificate.id)
+    return {host.report.host: services().host_access.tokens(host) for host, _ in reports}
+
+
 async def _page(viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool) -> Response:
     present = certificate_at(viewer, form, Scope.DELETE)
+    tokens = _tokens_by_host(present)
     return await show_form(
         "certificate_removal.html",
         viewer,
@@ -430,6 +449,8 @@ async def _page(viewer: Viewer, form: Form, error: BaseException | None, *, revo
         present=present,
         revoking=revoking,
         hosts=services().hosts.of(present.id),
+        host_tokens=tokens if viewer.manages(present.owner) else {},
+        can_request={host for host, used in tokens.items() if can_request(used)},
         labels=LABELS,
     )
 

@@ -136,6 +136,7 @@ async def in_words(said: Selector | OperationParams, known: Iterable[Certificate
             titles[serial] = title_of(one)
         await turns.take()
     unknown = bool(set(shown) - titles.keys())
+    named = [key.partition("/")[2] for key in said.keys] if isinstance(said, Selector) and said.owners else []
     pairs = [
         ("Selection", "all certificates" if said.all else ""),
         ("Issuer", " or ".join(said.issuers)),
@@ -143,6 +144,7 @@ async def in_words(said: Selector | OperationParams, known: Iterable[Certificate
         ("Name", " or ".join(said.names)),
         ("Key type", " or ".join(said.key_types)),
         ("Certificates", "" if unknown else ", ".join(titles[one] for one in shown) + more),
+        ("Certificate", listed(named)),
         ("Serial number", (", " if more else " or ").join(serials[:_SHOWN]) + more if unknown else ""),
         ("Labels", " and ".join(said.labels)),
         ("Marked for early renewal", "yes" if said.ari else ""),

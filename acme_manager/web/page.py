@@ -20,8 +20,17 @@ from acme_manager.api.tls import Tls
 from acme_manager.domain.calendar import parse_zone
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.csv_text import csv_cell, csv_lines, readable_cell
+from acme_manager.domain.times import span
 from acme_manager.domain.titles import address
-from acme_manager.errors import AcmeManagerError, InvalidRequest, NotAuthenticated, NotFound, Outdated, StillStarting
+from acme_manager.errors import (
+    AcmeManagerError,
+    InvalidRequest,
+    NotAuthenticated,
+    NotFound,
+    Outdated,
+    RateLimited,
+    StillStarting,
+)
 from acme_manager.services.readiness import trouble_of
 from acme_manager.structure import leaves
 from acme_manager.web.menu import help_for, menu_of
@@ -202,9 +211,12 @@ def told(error: BaseException) -> dict[str, Any]:
         title, remedy = "This server is starting", "Try again in a few seconds."
     known = isinstance(error, AcmeManagerError) and str(error)
     complaints = error.complaints if isinstance(error, InvalidRequest) else ()
+    detail = without_credentials(str(error), current_request(), services().tokens) if known else ""
+    if isinstance(error, RateLimited):  # programs rely on the seconds in the API's message
+        detail = re.sub(r"retry after \d+s$", f"try again in {span(error.retry_after)}", detail)
     return {
         "title": title,
-        "detail": without_credentials(str(error), current_request(), services().tokens) if known else "",
+        "detail": detail,
         "remedy": remedy,
         "fields": {one.where: in_plain_words(one.message) for one in complaints if one.where},
         "others": [one.message for one in complaints if not one.where],

@@ -42,11 +42,13 @@ SAID: Mapping[str, str] = {
     "dismissed": "Dismissed. You can request the certificate again at any time.",
     "dismissed-host": "Dismissed. A host that still exists is back with its next report.",
     "redelivering": "Its agent delivers again within a minute, and then reports what is served.",
-    "host-removed": "Removed. To replace a key that it had, renew the certificate, and revoke earlier versions.",
+    "host-removed": "Removed. Its certificates stay valid: use Replace key on the page of each certificate.",
     "retrying": "Everything with that cause is being tried again, as fast as its CAs allow.",
     "renewing": "The renewal has started. The current certificate stays in use until the new one is ready.",
     "changed": "The certificate has been updated.",
     "changing": "Your changes have been saved, and a new certificate is on order. You can follow the progress below.",
+    "replacing-key": "The key replacement has started. The old certificate is revoked once the new one is issued.",
+    "locked-out": "The host is locked out: its tokens are revoked, and the revocation of its certificates has started.",
     "revoked": "The certificate has been revoked and deleted.",
     "earlier-revoked": "Earlier versions are revoked. Any that their CA has not revoked yet are listed below.",
     "restored": "The certificate is back as it was.",
@@ -72,7 +74,8 @@ SAID: Mapping[str, str] = {
     "aborted": "The bulk action has been aborted. Orders already in progress will still finish.",
     "forgotten": "The member has been forgotten. Its vote no longer counts.",
 }
-BEGUN = frozenset({"requested", "retrying", "renewing", "changing", "deleting"})  # those of what goes on afterwards
+# Messages about work that continues in the background.
+BEGUN = frozenset({"requested", "retrying", "renewing", "changing", "deleting", "replacing-key", "locked-out"})
 routes = Blueprint("ui_assets", __name__, url_prefix="/ui/static")
 
 _TYPES = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}

@@ -138,7 +138,12 @@ async def rotate_page(viewer: Viewer, form: Form, error: BaseException | None) -
     """Ask for confirmation before a token gets a new secret."""
     token = _managed(viewer, form)
     return await page(
-        "token_rotate.html", viewer, token=token, known=state(token), hosts=_hosts_using(token), failure=error
+        "token_rotate.html",
+        viewer,
+        token=token,
+        known=state(token),
+        hosts=services().host_access.hosts_using(token),
+        failure=error,
     )
 
 
@@ -158,11 +163,6 @@ async def rotate(viewer: Viewer, form: Form) -> Response:
         old.id, known=form["known"], by=current_request().who, purpose=purpose
     )
     return await _show_secret(viewer, token, bearer)
-
-
-def _hosts_using(token: Token) -> list[str]:
-    """Return the names of the hosts whose last report was sent with a token."""
-    return sorted(host.report.host for host in services().reports.all().values() if token.id in host.senders)
 
 
 @submitted(routes, "token-limit", "token.limit")
@@ -186,7 +186,7 @@ async def revoke_page(viewer: Viewer, form: Form, error: BaseException | None) -
     token = _managed(viewer, form)
     if error is None and host_of(token):
         return go_to("host-remove", id=token.id)
-    known, hosts = mark(token), _hosts_using(token)
+    known, hosts = mark(token), services().host_access.hosts_using(token)
     accounts = services().tokens.accounts(token.id)
     orphans = [
         title_of(one) for one in services().certificates.list(Access(token.username)) if one.acme_account in accounts

@@ -27,6 +27,7 @@ from acme_manager.client.comparing import DEFAULT_KEY_TYPE
 from acme_manager.client.config.model import CommonSection, ListedNames, WantedCertificate
 from acme_manager.client.kept import KeptOpen
 from acme_manager.client.record.record import KnownCertificate
+from acme_manager.client.server.key_refusal import refuses_key
 from acme_manager.connection_errors import NEEDS_CERTIFICATE, causes, distrust, page_in, remedy_for
 from acme_manager.connections import Connections
 from acme_manager.domain.certificate import ASKED_FOR, Certificate, StoredCertificate, stored_from_json
@@ -171,9 +172,13 @@ class Manager:
         wrong = self._read(lambda it: [one for one in it["findings"] if one["ok"] is False], found)
         return [": ".join(filter(None, (one["detail"], one.get("remedy")))) for one in wrong]
 
-    async def create(self, params: Mapping[str, Any]) -> StoredCertificate:
-        """Request a certificate and wait for it."""
-        return self._read(stored_from_json, await self._change("POST", "/certificate", params))
+    async def create(self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False) -> StoredCertificate:
+        """Request a certificate and wait for it.
+
+        With `refuse_revoked_key`, raises KeyRefused if a certificate with the same key was revoked for any reason.
+        """
+        path = "/certificate?refuse_revoked_key=true" if refuse_revoked_key else "/certificate"
+        return self._read(stored_from_json, await self._change("POST", path, params))
 
     async def update(self, params: Mapping[str, Any]) -> StoredCertificate:
         """Have a certificate reissued, or its metadata updated."""
@@ -295,6 +300,8 @@ class Manager:
             if response.status_code == httpx.codes.SERVICE_UNAVAILABLE and _problem(response).get("type") in changing:
                 self._turn_to_the_next()
                 raise _LeaderChanges(f"{method} {path}: {message(response)}", _retry_after(response))
+            if response.is_error and refuses_key(_problem(response)):
+                raise _key_refusal(response, str((body or {}).get("csr", "")))
             if response.status_code in _AGAIN:
                 tried = OrderFailed if response.status_code == httpx.codes.INTERNAL_SERVER_ERROR else ManagerUnavailable
                 kind = OrderUnderWay if _problem(response).get("type") in _UNDER_WAY else tried
@@ -529,6 +536,30 @@ class ManagerRefused(AcmeManagerError):
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
         self.status = status
+
+
+class KeyRefused(AcmeManagerError):
+    """The server or the CA does not accept the key of `csr`, which is empty for a renewal."""
+
+    csr = ""
+
+
+class _KeyRefusedByServer(KeyRefused, ManagerRefused):
+    """Nothing was ordered."""
+
+
+class _KeyRefusedByCa(KeyRefused, OrderFailed):
+    """The CA may have counted the order."""
+
+
+def _key_refusal(response: httpx.Response, csr: str) -> KeyRefused:
+    refusal: KeyRefused
+    if response.is_server_error:
+        refusal = _KeyRefusedByCa(message(response))
+    else:
+        refusal = _KeyRefusedByServer(message(response), response.status_code)
+    refusal.csr = csr
+    return refusal
 
 
 @attrs.frozen(kw_only=True)

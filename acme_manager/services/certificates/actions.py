@@ -302,10 +302,11 @@ class Certificates(ReadableCertificates):
             told = f"bulk action {demands.new_key} replaces its key: an agent on its host makes another in its next run"
             raise InvalidRequest(f"{told}. {_NEW_KEY}", "csr")
         if present.csr and present.revoked_at:
-            told = "it was revoked, since others may have its private key: a bulk action has its agent make another"
+            told = "it was revoked, since others may have its private key: its agent replaces that at its next run"
             raise InvalidRequest(f"{told}. {_NEW_KEY}", "csr")
-        if (said := self._state.renewal(present).ari) is not None and said.revoked:
-            self.check_key(wanted.csr)  # that may be why its CA has revoked it
+        renewal = self._state.renewal(present)
+        if renewal.cause == REFUSED_KEY or (renewal.ari is not None and renewal.ari.revoked):
+            self.check_key(wanted.csr)  # a leaked key may be the cause
         self._base.issuers.get(wanted.next_issuer)
         old = self._state.revocation_of(present)
         work = self.order(caller, wanted, revoke=old, reason=reason, quiet=quiet)

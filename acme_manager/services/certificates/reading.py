@@ -96,6 +96,10 @@ class ReadableCertificates:
             raise InvalidRequest(f"invalid 'csr' parameter: {told}", "csr")
         self._revocations.versions.revoked.check_key(csr)
 
+    def refuse_revoked_key(self, csr: str) -> None:
+        """Raise InvalidRequest for a CSR with the key of a certificate that was revoked while in use."""
+        self._revocations.versions.revoked.refuse_retired_key(csr)
+
     def marks(self, one: Certificate, access: Access) -> Mapping[str, Any]:
         """Return what a list adds to a certificate's record to warn of it: mostly nothing."""
         state = self._state

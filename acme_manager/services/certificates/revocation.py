@@ -36,6 +36,7 @@ from acme_manager.errors import (
 from acme_manager.ports import Issuer, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.base import Base
+from acme_manager.services.certificates.revoked_keys import prevent_key_reuse
 from acme_manager.services.certificates.versions import (
     CertificateVersion,
     ReadVersion,
@@ -72,9 +73,8 @@ class Revoker:
             _log.warning("nothing to revoke: storage has no certificate", key=stored.certificate.id.key)
             return False
         await self.base.ring.confirm()
-        if key_known or reason == Reason.keyCompromise:
-            with suppress(Unavailable, InvalidRequest):
-                self.revoked.note_leaked(stored)
+        with suppress(Unavailable, InvalidRequest):
+            prevent_key_reuse(self.base, self.revoked, stored, leaked=key_known or reason == Reason.keyCompromise)
         issuer = self.base.issuers.get(stored.certificate.actual_issuer)
         await note_revocation(self.base, stored.certificate.actual_issuer, stored.cert)
         limit = self.base.context.settings.common.cert_timeout

@@ -32,6 +32,8 @@ _AT_ONCE = 4
 _REVOKED = "revoked/"  # followed by a serial number and its issuer: when that certificate expires, in Unix milliseconds
 _OF_CLIENTS = "revoked-client/"  # likewise, if an ACME client has it
 _LEAKED = "leaked/"  # followed by the hash of a key that others know: until when it is remembered
+_RETIRED = "retired/"  # likewise, for the key of a certificate that was revoked while in use, for any reason
+_RETIRED_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
 _REMEMBERED = timedelta(days=1000)  # more than hosts keep a key
 
 
@@ -43,7 +45,7 @@ class RevokedSerials:
     all nodes have stopped, which CAs accept.
     """
 
-    KEPT = _LEAKED, _OF_CLIENTS
+    KEPT = _LEAKED, _OF_CLIENTS, _RETIRED  # if storage has no room for all, the last are dropped
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._shared, self._clock = shared, clock
@@ -70,6 +72,18 @@ class RevokedSerials:
         until = milliseconds(self._clock.now() + _REMEMBERED)
         self._shared.put(_place_of(spki(x509.load_pem_x509_certificate(stored.cert.encode()))), str(until).encode())
 
+    def retire_key(self, stored: StoredCertificate) -> None:
+        """Tell every node that agents should not reuse the key of a revoked certificate."""
+        leaf = x509.load_pem_x509_certificate(stored.cert.encode())
+        until = milliseconds(leaf.not_valid_after_utc + _RETIRED_AFTER_EXPIRY)
+        self._shared.put(_place_of(spki(leaf), _RETIRED), str(until).encode())
+
+    def refuse_retired_key(self, csr: str) -> None:
+        """Raise InvalidRequest for a CSR with a key that `retire_key` has noted."""
+        if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)), _RETIRED)) is not None:
+            problem = "a certificate with the key of the CSR was revoked"
+            raise InvalidRequest(f"invalid 'csr' parameter: {problem}: create another key", "csr")
+
     def forget_expired(self) -> None:
         """Forget those that are no longer valid anyway, and the notes of earlier releases."""
         now = milliseconds(self._clock.passed())
@@ -80,8 +94,8 @@ class RevokedSerials:
             self._shared.remove(key)
 
 
-def _place_of(key: bytes) -> str:
-    return _LEAKED + hashlib.sha256(key).hexdigest()
+def _place_of(key: bytes, prefix: str = _LEAKED) -> str:
+    return prefix + hashlib.sha256(key).hexdigest()
 
 
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):

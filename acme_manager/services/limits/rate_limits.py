@@ -17,12 +17,13 @@ import msgspec
 from msgspec.structs import replace
 from prometheus_client import Counter
 
+from acme_manager.domain.causes import REFUSED_KEY
 from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId
 from acme_manager.domain.noted import is_ahead
 from acme_manager.domain.times import from_milliseconds, milliseconds, parse_go_duration
 from acme_manager.domain.token import Token
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
-from acme_manager.ports import Step
+from acme_manager.ports import SharedMap, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.base import Base
 from acme_manager.services.limits.budgets import BudgetCollector, Budgets
@@ -115,6 +116,12 @@ def give_back(usage: Usage | None, spent: Usage) -> Usage | None:
     return replace(usage, request_count=usage.request_count - 1) if usage.request_count > 1 else None
 
 
+def forget_orders(shared: SharedMap, id: CertificateId) -> None:
+    """As the leader, reset the count of orders for one certificate. Raises NotLeader, NoQuorum."""
+    if shared.get(PREFIX + id.key) is not None:
+        shared.remove(PREFIX + id.key)
+
+
 class RateLimits:
     """The counts, written by the leader and readable on every node."""
 
@@ -154,6 +161,16 @@ class RateLimits:
         """Raise RateLimited if there have been too many, without counting anything."""
         self._with_one_more(caller, wanted)
 
+    def seconds_until_renewal(self, caller: Token, certificate: Certificate) -> float:
+        """Return how long the caller has to wait before renewing a certificate; 0 if the limit allows it now."""
+        if not self._settings.common.rate_limit_enabled:
+            return 0.0
+        try:
+            spend(self._counts.get(certificate.key), certificate.id, limit_of(caller, self._limit()), self._clock.now())
+        except RateLimited as error:
+            return error.retry_after
+        return 0.0
+
     def this_week(self, owner: str) -> int:
         """Return how many orders an owner has placed in the present week of the limit for its team."""
         used = self._counts.get(CertificateId(owner).key)
@@ -179,10 +196,13 @@ class RateLimits:
     def _with_one_more(self, caller: Token, wanted: Certificate) -> Sequence[Usage]:
         """Return the counts with one more order: for the certificate, and for its owner if that is a limited team.
 
-        Renewals take nothing from a team, whoever orders them: ACME clients do so themselves.
+        Renewals take nothing from a team, whoever orders them: ACME clients do so themselves. An order that
+        replaces a leaked key is never held up by the limit for the certificate.
         """
-        limits = {wanted.id: limit_of(caller, self._limit())} if self._settings.common.rate_limit_enabled else {}
         present, weekly = self._state.certificates.get(wanted.id.key), self._state.team(wanted.owner).orders_a_week
+        limits = dict[CertificateId, RequestLimit]()
+        if self._settings.common.rate_limit_enabled and not (present and self._needs_new_key(present)):
+            limits[wanted.id] = limit_of(caller, self._limit())
         if weekly and not (present and set(present.identifiers) == set(wanted.identifiers)):
             limits[CertificateId(wanted.owner)] = RequestLimit(_WEEK, weekly)
         try:
@@ -190,6 +210,10 @@ class RateLimits:
         except RateLimited:
             self._blocked.labels(wanted.issuer, wanted.owner, "update" if present else "create").inc()
             raise
+
+    def _needs_new_key(self, certificate: Certificate) -> bool:
+        refused = self._state.renewal(certificate).cause == REFUSED_KEY
+        return bool(refused or certificate.revoked_at or self._state.demands_on(certificate).new_key)
 
     def _give_back(self, spent: Usage) -> None:
         key = spent.id.key

@@ -171,7 +171,7 @@ class Operations:
         Raises InvalidRequest (also if nothing is selected), Conflict (too many), NotLeader.
         """
         async with self._one_at_a_time:
-            if len(self.base.state.open_operations) >= _MOST_OPEN:
+            if sum(not running.is_emergency for running in self.base.state.open_operations) >= _MOST_OPEN:
                 raise Conflict(f"there are {_MOST_OPEN} operations in progress: abort one, or wait until one is done")
             survey = await self.survey(kind, params, created_by)
             wanted, total = survey.operation, len(survey.left)
@@ -189,6 +189,19 @@ class Operations:
                 await first()
             operation = await self._add(attrs.evolve(wanted, total=total))
         _say("operation started", operation, total=total)
+        await self._forget_oldest()
+        return operation
+
+    async def start_emergency(self, wanted: Operation, first: Callable[[], Awaitable[None]]) -> Operation:
+        """Start a key replacement or a lock-out, after `first`, however many others are in progress.
+
+        Raises NotLeader, StorageUnavailable.
+        """
+        async with self._one_at_a_time:
+            await self.base.ring.confirm()
+            await first()
+            operation = await self._add(wanted)
+        _say("operation started", operation, total=operation.total)
         await self._forget_oldest()
         return operation
 
@@ -266,8 +279,10 @@ class Operations:
 
     async def _forget_oldest(self) -> None:
         over = [one for one in self.list() if one.state.over]
-        drills, others = [one for one in over if one.share], [one for one in over if not one.share]
-        for one in (*drills[_KEPT:], *others[_KEPT:]):
+        drills = [one for one in over if one.share]
+        emergencies = [one for one in over if one.is_emergency]
+        others = [one for one in over if not (one.share or one.is_emergency)]
+        for one in (*drills[_KEPT:], *emergencies[_KEPT:], *others[_KEPT:]):
             await self._records.forget(one.id)
             self.base.state.operations.withdraw(one.id)
 

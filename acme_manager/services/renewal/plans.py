@@ -184,7 +184,7 @@ def _describe(
             " or until the issuer is changed"
         )
         view |= {"code": "no_issuer", "reason": why}
-    if demands.new_key or (certificate.csr and state.cause == REFUSED_KEY):
+    if demands.new_key or (certificate.csr and (certificate.revoked_at or state.cause == REFUSED_KEY)):
         view["new_key_wanted"] = True
     if state.ari is not None and not state.ari.revoked:
         ari = {"start": rfc3339(state.ari.start), "end": rfc3339(state.ari.end), "explanation": state.ari.explanation}

@@ -169,7 +169,7 @@ ORPHAN = beside(NeighbourState.GONE)
         ("remake new_key", "", {"wanted": ONE_MORE, "disk": None}),
         ("remake new_key", "", {"wanted": ONE_MORE, "disk": None, "common": BACKUP}),
         ("remake", "", {"wanted": ONE_MORE, "disk": None, "common": {**NO_FILES, **BACKUP}}),
-        ("remake new_key", "^an operation or the CA requires a new key$", {"present": {"new_key_wanted": True}}),
+        ("remake new_key", "^the server requires a new key$", {"present": {"new_key_wanted": True}}),
         ("change", "^renewal_days, labels changed$", {"wanted": {"labels": "a=b", "renewal_days": "20"}}),
         # Its key is elsewhere.
         ("keep blocked", "its key would be lost", {"common": NO_FILES}),

@@ -100,7 +100,7 @@ class Server:
     async def objections(self, params: Mapping[str, Any]) -> Sequence[str]:
         return [f"{params['domain']}: port 80 leads elsewhere"] if self.refusing else []
 
-    async def create(self, params: Mapping[str, Any]) -> StoredCertificate:
+    async def create(self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False) -> StoredCertificate:
         self.calls.append("create")
         stored = self._issue(params)
         if _identity(stored.certificate) in self.kept:

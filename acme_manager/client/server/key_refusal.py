@@ -1,0 +1,30 @@
+"""Recognizes responses that reject the key of a request, so that the agent can generate a new key."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from acme_manager.domain.causes import is_key_refusal
+
+# Servers of earlier releases have no code for this, so their wording is part of the protocol.
+_NEW_KEY_ADVICE = re.compile(r"create (another|a new) key")
+
+
+def refuses_key(problem: Mapping[str, Any]) -> bool:
+    """Return whether a problem document says that the server or the CA does not accept the key of the CSR."""
+    for complaint in _objects(problem.get("complaints")):
+        if complaint.get("field") == "csr" and _NEW_KEY_ADVICE.search(str(complaint.get("detail"))):
+            return True
+    of_ca = problem.get("issuer_problem")
+    if not isinstance(of_ca, Mapping):
+        return False
+    return any(
+        is_key_refusal(str(part.get("type")).rpartition(":")[2], str(part.get("detail")))
+        for part in (of_ca, *_objects(of_ca.get("subproblems")))
+    )
+
+
+def _objects(value: object) -> list[Mapping[str, Any]]:
+    return [item for item in value if isinstance(item, Mapping)] if isinstance(value, list) else []

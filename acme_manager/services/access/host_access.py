@@ -1,0 +1,102 @@
+"""Which tokens and certificates a host has, and which other hosts depend on them, according to the hosts' reports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.token import Scope, Token, has_expired
+from acme_manager.errors import NotFound
+from acme_manager.services.access.host_codes import HostCodes, host_of
+from acme_manager.services.activity.host_reports import HostReport, Reports
+from acme_manager.services.base import Base
+
+
+@attrs.frozen(kw_only=True)
+class HostToken:
+    """A valid token that a host has reported with, and the other hosts that have reported with the same token."""
+
+    token: Token
+    shared_with: Sequence[str]
+
+
+@attrs.frozen(kw_only=True)
+class HostCertificate:
+    """A certificate that a host has, and the other hosts that report the same certificate."""
+
+    certificate: Certificate
+    shared_with: Sequence[str]
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a lock-out replaces its key instead of deleting it: other hosts can't request it again."""
+        return bool(self.shared_with) and not self.certificate.csr
+
+
+@attrs.frozen(kw_only=True)
+class LockOutPlan:
+    """What locking a host out revokes."""
+
+    report: HostReport
+    tokens: Sequence[HostToken]
+    certificates: Sequence[HostCertificate]
+
+    @property
+    def hosts_sharing_tokens(self) -> list[str]:
+        """The other hosts that lose their token too."""
+        return sorted({host for token in self.tokens for host in token.shared_with})
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostAccess:
+    """Works on every node, and changes nothing."""
+
+    base: Base
+    reports: Reports
+    host_codes: HostCodes
+
+    def tokens(self, report: HostReport) -> list[HostToken]:
+        """Return the valid tokens that a host has reported with."""
+        if report.senders:
+            tokens = [token for token in map(self.base.state.tokens.get, report.senders) if token is not None]
+        else:  # an earlier release stored the report
+            tokens = self.host_codes.behind(report)
+        now = self.base.clock.now()
+        return [
+            HostToken(token=token, shared_with=[host for host in self.hosts_using(token) if host != report.report.host])
+            for token in tokens
+            if token.username == report.owner and not has_expired(token, now)
+        ]
+
+    def hosts_using(self, token: Token) -> list[str]:
+        """Return the names of the hosts that have reported with a token."""
+        return sorted(report.report.host for report in self.reports.all().values() if token.id in report.senders)
+
+    def lock_out_plan(self, owner: str, host: str) -> LockOutPlan:
+        """Return what locking a host out would revoke. Raises NotFound if the host has not reported."""
+        self.base.state.require_loaded()
+        found = self.reports.of_host(owner, host)
+        if not found:
+            raise NotFound(f"'{owner}' has no host '{host}': use the name that the page Hosts shows")
+        report = found[0]
+        tokens = self.tokens(report)
+        keys = {installed.key(owner) for installed in report.report.certificates}
+        for used in tokens:
+            if host_of(used.token):  # also what a compromised host leaves out of its report
+                keys.update(used.token.certificates)
+        existing = [certificate for certificate in map(self.base.state.certificates.get, sorted(keys)) if certificate]
+        certificates = [
+            HostCertificate(certificate=certificate, shared_with=self._other_hosts(certificate, report))
+            for certificate in existing
+        ]
+        return LockOutPlan(report=report, tokens=tokens, certificates=certificates)
+
+    def _other_hosts(self, certificate: Certificate, report: HostReport) -> list[str]:
+        return [other.report.host for other, _ in self.reports.of(certificate.id) if other.key != report.key]
+
+
+def can_request(tokens: Sequence[HostToken]) -> bool:
+    """Return whether one of a host's tokens allows it to request certificates."""
+    return any(Scope.CREATE in used.token.scope for used in tokens)
