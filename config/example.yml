@@ -44,6 +44,9 @@ common:
   # Note in the audit log who fetches private keys from the API. Default: false.
   # audit_key_reads: false
 
+  # Where clients download the CRLs of the private CA (docs/client-certificates.md). Default: ui.external_url.
+  # crl_base_url: http://acme.example.com:8989
+
   # true allows draft challenges, dns-account-01 and dns-persist-01 (docs/dns.md). They may change.
   # experimental: false
 

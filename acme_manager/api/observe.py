@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from quart import Response
 
 from acme_manager.api.openapi import pattern
-from acme_manager.api.request import CHALLENGES, HOP, ApiRequest, sender_of, where_from, without_credentials
+from acme_manager.api.request import HOP, PATHS_WITHOUT_TLS, ApiRequest, sender_of, where_from, without_credentials
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.pasted import without_private_keys
 from acme_manager.domain.token import split_bearer
@@ -123,8 +123,8 @@ def note_request(services: Services, request: ApiRequest, view: object, response
 
 
 def note_plain(services: Services, request: ApiRequest) -> None:
-    """Record who comes without TLS while people are moved to it. CAs always do for http-01."""
-    if services.plain.beside_tls and request.scheme == "http" and not request.path.startswith(CHALLENGES):
+    """Record who comes without TLS while people are moved to it. Challenges and CRLs are always fetched that way."""
+    if services.plain.beside_tls and request.scheme == "http" and not request.path.startswith(PATHS_WITHOUT_TLS):
         proxied = request.scheme_outside == "https" or HOP in request.headers
         if not proxied:
             address, _ = where_from(request, services.cluster)

@@ -14,6 +14,7 @@ from werkzeug.local import LocalProxy
 
 from acme_manager.domain.audit import actor_name
 from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.domain.throttle import address_in
 from acme_manager.domain.token import split_bearer
 from acme_manager.errors import NotAuthenticated
@@ -24,6 +25,7 @@ from acme_manager.services.assembly import Services
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
 API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'
 CHALLENGES = "/.well-known/acme-challenge/"  # where CAs come without TLS (RFC 8555 section 8.3)
+PATHS_WITHOUT_TLS = (CHALLENGES, CRL_PATH)  # fetching a CRL over TLS would need a CRL first (RFC 5280 section 8)
 PREFIX = "X-Acme-Manager-"
 HOP = PREFIX + "Hop"  # the node that has forwarded a request
 # Extensions in the scope of a request:

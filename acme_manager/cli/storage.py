@@ -195,7 +195,9 @@ async def _use_signed(config: Config, _flags: Flags, file: Path) -> int:
     if contents.problems or not text:
         raise InvalidRequest(f"{file} {contents.why_missing(Kind.CERTIFICATE)}")
     async with _house_ca(config, "ca-signed", file) as storage:
-        await use_intermediate(storage, config.vault.certificate_prefix, text)
+        warnings = await use_intermediate(storage, config.vault.certificate_prefix, text, SystemClock().now())
+    for warning in warnings:
+        print(f"Warning: {warning}", file=sys.stderr)
     print("The server has it within an hour, or once it is restarted. A new CA signs up to a week later")
     return 0
 

@@ -186,6 +186,7 @@ class Common:
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
     audit_key_reads: bool = False  # note in the audit log who fetches private keys
+    crl_base_url: Annotated[str, readers.crl_base_url] = ""  # of the private CA's CRLs; empty: ui.external_url
 
     @property
     def administrators(self) -> tuple[ApiKey, ...]:
@@ -460,6 +461,12 @@ class Config:
     def contact(self) -> str:
         """The first address that a CA has, if any."""
         return next((one.contact for one in self.issuers.values() if one.contact), "")
+
+    @property
+    def crl_base_url(self) -> str:
+        """The URL of this server in the CRL distribution points of the private CA; empty if they are left out."""
+        url = self.common.crl_base_url or self.ui.external_url
+        return url if url.isascii() else ""  # a certificate can't contain other characters in a URL
 
     @property
     def locked_out(self) -> Complaint | None:

@@ -252,6 +252,14 @@ def https_url(value: Any) -> str:
     raise ValueError("must be an https URL; plain http is only allowed for loopback addresses")
 
 
+def crl_base_url(value: Any) -> str:
+    """Read an http or https URL to which a path is appended, and which certificates can contain."""
+    url = http_url(value)
+    if not re.fullmatch(r"[!-~]+", url) or set(url) & set("?#@"):
+        raise ValueError("must be an ASCII URL without spaces, '?', '#' and '@', like http://acme.example.com:8989")
+    return url
+
+
 def http_url(value: Any) -> str:
     """Read an http or https URL, and return it without a trailing slash."""
     scheme, _ = _scheme_and_host(text(value))

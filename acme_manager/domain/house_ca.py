@@ -15,6 +15,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.domain.crl_location import distribution_point
 from acme_manager.domain.keys import (
     SIGNS_CERTIFICATES,
     KeyType,
@@ -47,8 +48,11 @@ def authorities(bundle: str) -> list[str]:
     return _AUTHORITY.findall(bundle)
 
 
-def with_successor(bundle: str, now: datetime) -> str:
-    """Return the CA with all that it will need soon: everything if there is none, or another root or intermediate."""
+def with_successor(bundle: str, now: datetime, crl_base_url: str = "") -> str:
+    """Return the CA with all that it will need soon: everything if there is none, or another root or intermediate.
+
+    With `crl_base_url`, a new intermediate names the CRL of its root.
+    """
     found = authorities(bundle)
     if REVOKED.sub("", bundle) and not (found and "PRIVATE KEY" in found[0]):
         return bundle
@@ -57,7 +61,7 @@ def with_successor(bundle: str, now: datetime) -> str:
     known = map(_certificate, found[1:])
     last = [one for one in known if one.not_valid_before_utc <= now][-1:]  # any later one is of a clock that was ahead
     if len(found) == 1 or (last and last[0].not_valid_after_utc - now < _LEFT):
-        found.append(_make("CA", found[0], now - _EARLIER, _INTERMEDIATE))
+        found.append(_make("CA", found[0], now - _EARLIER, _INTERMEDIATE, crl_base_url))
     return "".join(found)
 
 
@@ -144,7 +148,7 @@ def _name(kind: str, key: x509.SubjectKeyIdentifier) -> x509.Name:
     return common_name(f"ACME Manager {kind} {key.digest.hex()[:8]}")
 
 
-def _make(kind: str, parent: str | None, begin: datetime, life: timedelta) -> str:
+def _make(kind: str, parent: str | None, begin: datetime, life: timedelta, crl_base_url: str = "") -> str:
     """Return a new CA that `parent` vouches for, or nobody else."""
     key = make_key(KeyType.EC256)
     digest = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
@@ -152,14 +156,16 @@ def _make(kind: str, parent: str | None, begin: datetime, life: timedelta) -> st
     signer, issuer = key, name
     if parent:
         signer, issuer = _key(parent), _certificate(parent).subject
-    certificate = (
+    builder = (
         x509.CertificateBuilder(issuer, name, key.public_key(), x509.random_serial_number(), begin, begin + life)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0 if parent else 1), critical=True)
         .add_extension(SIGNS_CERTIFICATES, critical=True)
         .add_extension(digest, critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
-        .sign(signer, SHA256())
     )
+    if parent and crl_base_url:
+        builder = builder.add_extension(distribution_point(crl_base_url, _certificate(parent)), critical=False)
+    certificate = builder.sign(signer, SHA256())
     return key_to_pem(key) + certificate.public_bytes(Encoding.PEM).decode()
 
 

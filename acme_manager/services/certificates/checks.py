@@ -16,7 +16,7 @@ from acme_manager.config.model import Common
 from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, quoted
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, check_csr, parse_csr, parse_key_type, same_key
 from acme_manager.domain.labels import check_labels, parse_labels
-from acme_manager.domain.names import Identifier, check_one_challenge, parse_identifier, parse_san
+from acme_manager.domain.names import Identifier, IdentifierType, check_one_challenge, parse_identifier, parse_san
 from acme_manager.domain.operation import Demands
 from acme_manager.domain.planning import parse_window
 from acme_manager.domain.request import Reason
@@ -70,6 +70,7 @@ def check_certificate_params(
     complaints.collect(parse_labels if kept else check_labels, params.labels)
     if domain is not None and not complaints.about("san"):
         complaints.collect(check_key, params, (domain, *san), common)
+        complaints.collect(check_spiffe_ids, (domain, *san), stored)
         if params.csr and not complaints.about("csr") and issuers.is_private_ca(orders_at):
             complaints.collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
     complaints.raise_if_any()
@@ -140,6 +141,18 @@ def check_days(params: CertificateParams, common: Common) -> None:
         raise InvalidRequest(
             f"'renewal_days' ({params.renewal_days}) should be lower than 'days' ({params.days})", "renewal_days"
         )
+
+
+def check_spiffe_ids(identifiers: Iterable[Identifier], stored: Certificate | None) -> None:
+    """Raise InvalidRequest for more than one SPIFFE ID, unless the stored certificate already has all of them."""
+    spiffe_ids = {identifier for identifier in identifiers if identifier.type is IdentifierType.URI}
+    if len(spiffe_ids) <= 1 or (stored is not None and spiffe_ids <= set(stored.identifiers)):
+        return
+    raise InvalidRequest(
+        f"the request has {len(spiffe_ids)} SPIFFE IDs, and SPIFFE libraries reject a certificate with more than one: "
+        "request a separate certificate for each ID",
+        "san",
+    )
 
 
 def check_key(params: CertificateParams, identifiers: tuple[Identifier, ...], common: Common) -> None:

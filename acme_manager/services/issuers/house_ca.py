@@ -6,8 +6,9 @@ revoked.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -17,12 +18,14 @@ from cryptography import x509
 
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.domain.house_ca import REVOKED, authorities, signing, with_request, with_signed, with_successor
+from acme_manager.domain.offline_root import check_signed
 from acme_manager.domain.token import ends_soon
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import format_serial
 from acme_manager.ports import Storage
 from acme_manager.services.base import Base
 from acme_manager.services.duties import Figures
+from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
 from acme_manager.services.readiness import Findings
 from acme_manager.storage.keys import HOUSE_CA, HOUSE_REVOKED, Kind
 from acme_manager.storage.pki import PkiEngine
@@ -34,19 +37,6 @@ _INTERVAL = 3600.0
 # Lists of what was revoked: a new one each week, and after each revocation.
 _LISTS = {"expiry": "336h", "auto_rebuild": True, "auto_rebuild_grace_period": "168h"}
 _EXPIRED = {"enabled": True, "tidy_cert_store": True, "tidy_revoked_certs": True}  # otherwise it keeps all for ever
-_ANY_NAME = {  # who may have which, the limits of tokens and teams say
-    "allow_any_name": True,
-    "enforce_hostnames": False,
-    "allowed_uri_sans": "*",
-    "require_cn": False,
-    "key_type": "any",
-    "max_ttl": "2160h",
-    "not_before_duration": "1h",  # as public CAs do: the clocks of some clients are behind
-}
-ROLES: Mapping[str, Mapping[str, Any]] = {
-    "servers": {**_ANY_NAME, "server_flag": True, "client_flag": False},
-    "clients": {**_ANY_NAME, "server_flag": False, "client_flag": True},
-}
 
 
 @attrs.define(eq=False, repr=False)
@@ -56,7 +46,7 @@ class HouseCa:
     _base: Base
     _pki: Callable[[str], PkiEngine]
     _known: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)
-    """What each engine has: the whole CA, the intermediate that signs, and what that is called there."""
+    """What each engine has: the whole CA, the intermediate that signs, the base URL of CRLs, and the signer's ID."""
 
     async def run_once(self) -> Figures:
         """Make what is missing or will be soon, and have the engine follow."""
@@ -66,18 +56,21 @@ class HouseCa:
             return {}
         records, now = house_ca(self._base.storage, self._base.prefix), self._base.clock.now()
         known, version = await records.get()
-        if (bundle := with_successor(known or "", now)) != known:
+        if (bundle := with_successor(known or "", now, config.crl_base_url)) != known:
             await records.put(bundle, expected=version)
             _log.info("the CA of the house has a new certificate", certificates=len(authorities(bundle)))
         if not authorities(bundle):  # a root elsewhere has yet to sign
             return {"certificates": 0}
         signs = signing(bundle, now)
         for engine in map(self._pki, sorted(wanted)):
-            if self._known.get(engine.path) != (bundle, signs, await _default_of(engine)):
-                self._known[engine.path] = bundle, signs, await self._set_up(engine, bundle, signs)
+            if self._known.get(engine.path) == (bundle, signs, config.crl_base_url, await _default_of(engine)):
+                await write_roles(engine)  # a leader of an earlier release may have replaced them
+                continue
+            issuer_id = await self._set_up(engine, bundle, signs, config.crl_base_url)
+            self._known[engine.path] = bundle, signs, config.crl_base_url, issuer_id
         return {"certificates": len(authorities(bundle))}
 
-    async def _set_up(self, engine: PkiEngine, bundle: str, signs: str) -> str:
+    async def _set_up(self, engine: PkiEngine, bundle: str, signs: str, crl_base_url: str) -> str:
         with suppress(IssuanceFailed):  # it is there; otherwise the next request says what is wrong
             life = {"config": {"max_lease_ttl": "175200h"}}
             await self._pki("sys/mounts").ask("POST", engine.path, {"type": "pki", **life})
@@ -85,11 +78,11 @@ class HouseCa:
         for one in authorities(bundle):
             told = await engine.ask("POST", "issuers/import/bundle", {"pem_bundle": one})
             ids[one] = [*(told.get("imported_issuers") or ()), *(told.get("existing_issuers") or ())][0]
+        await set_distribution_point(engine, ids[signs], crl_base_url)
         await engine.ask("POST", "config/issuers", {"default": ids[signs]})
         await engine.ask("POST", "config/crl", _LISTS)
         await engine.ask("POST", "config/auto-tidy", _EXPIRED)
-        for name, role in ROLES.items():
-            await engine.ask("POST", f"roles/{name}", role)
+        await write_roles(engine)
         await self._revoke_again(engine)
         self._base.context.issuers_changed.ring()
         return ids[signs]
@@ -131,11 +124,13 @@ async def request_intermediate(storage: Storage, prefix: str) -> str:
     return request
 
 
-async def use_intermediate(storage: Storage, prefix: str, signed: str) -> None:
-    """Use what such a root has signed (PEM), with its own certificate. Raises InvalidRequest."""
+async def use_intermediate(storage: Storage, prefix: str, signed: str, now: datetime) -> Sequence[str]:
+    """Store an intermediate or a CRL from an offline root (PEM), and return warnings. Raises InvalidRequest."""
     records = house_ca(storage, prefix)
     known, version = await records.get()
+    warnings = check_signed(known or "", signed, now)
     await records.put(with_signed(known or "", signed), expected=version)
+    return warnings
 
 
 async def revoked_elsewhere(storage: Storage, prefix: str) -> str:

@@ -1,0 +1,48 @@
+"""What the private CA puts into certificates: the roles of its PKI engine, and the CRL distribution point."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cryptography import x509
+
+from acme_manager.domain.crl_location import crl_url
+from acme_manager.domain.house_ca import signs_lists
+from acme_manager.issuance.pki_engine import Engine
+
+_COMMON = {
+    # Tokens and teams limit the names, so the roles don't.
+    "allow_any_name": True,
+    "enforce_hostnames": False,
+    "allowed_uri_sans": ["*"],
+    "require_cn": False,
+    "key_type": "any",
+    # The engine's default adds usages that RFC 8813 and RFC 8410 forbid for EC and Ed25519 keys.
+    "key_usage": ["DigitalSignature"],
+    "basic_constraints_valid_for_non_ca": True,  # an X.509-SVID must have cA=false
+    "max_ttl": "2160h",
+    "not_before_duration": "1h",  # as at public CAs: the clocks of some clients are behind
+}
+ROLES: Mapping[str, Mapping[str, Any]] = {
+    "servers": {**_COMMON, "server_flag": True, "client_flag": False},
+    "clients": {**_COMMON, "server_flag": False, "client_flag": True},
+    "workloads": {**_COMMON, "server_flag": True, "client_flag": True},  # an X.509-SVID must have both purposes
+}
+
+
+async def write_roles(engine: Engine) -> None:
+    """Create or replace the roles."""
+    for name, role in ROLES.items():
+        await engine.ask("POST", f"roles/{name}", role)
+
+
+async def set_distribution_point(engine: Engine, issuer_id: str, base_url: str) -> None:
+    """Make an issuer of the engine name its CRL in the certificates that it signs; with no `base_url`, stop that."""
+    issuer = await engine.ask("GET", f"issuer/{issuer_id}")
+    certificate = x509.load_pem_x509_certificate(issuer["certificate"].encode())
+    urls = [crl_url(base_url, certificate)] if base_url and signs_lists(certificate) else []
+    if (issuer.get("crl_distribution_points") or []) == urls:
+        return
+    unchanged = {setting: issuer[setting] for setting in ("issuer_name", "usage", "leaf_not_after_behavior")}
+    await engine.ask("POST", f"issuer/{issuer_id}", {**unchanged, "crl_distribution_points": urls})
