@@ -258,7 +258,8 @@ def read_offer(document: Document) -> Offer:
         token=_text(document, "token", default=""),
         status=AcmeStatus(_text(document, "status", default="pending")),
         problem=parse_problem(document.get("error")),
-        issuers=read_identities(document.get("issuer-domain-names")),
+        # Later revisions of draft-ietf-acme-dns-persist renamed the member.
+        issuers=read_identities(document.get("issuer-domain-names") or document.get("issuerDomainNames")),
     )
 
 
