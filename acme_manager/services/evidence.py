@@ -22,7 +22,7 @@ from acme_manager.domain.budget import Bucket
 from acme_manager.domain.certificate import EVERYTHING, Certificate
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.planning import draw, life_of, parse_window
-from acme_manager.domain.sighting import Verdict
+from acme_manager.domain.sighting import Sighting, Verdict
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.access.host_codes import PURPOSE
@@ -34,6 +34,7 @@ from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.sightings.weaknesses import counts_in_reports
 from acme_manager.structure import Gently, lone_error, together
 
 _DAY = timedelta(days=1)
@@ -113,6 +114,9 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     paces: Sequence[Pace]
     audit: ChainVerdict
     certificates: Sequence[tuple[Certificate, Leaf]]
+    discovered: Sequence[Sighting]
+    """The discovered certificates that are not in `certificates`."""
+    discovered_keys: Mapping[str, int]
 
     def losing(self, issuers: Mapping[str, IssuerConfig]) -> Sequence[Certificate]:
         """Return those of public CAs that identify servers and clients: their successors are for servers only."""
@@ -133,6 +137,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
         yield "audit log", "digest", self.audit.digest
         groups = {"certificates": {"all": self.total, "not read": self.unread}, "automation": self.automation}
         groups["found elsewhere"] = self.elsewhere
+        groups["discovered key"] = self.discovered_keys
         for name, values in {**groups, f"by hand in {LOOKS_BACK} days": self.by_hand, **self.counts}.items():
             for value, number in values.items():
                 yield name, value, number
@@ -166,6 +171,7 @@ class Witness:
         seen = await self.activity.sightings.find(EVERYTHING)
         known = ((row.certificate, self._leaves.get(row.certificate.fingerprint)) for row in rows)
         found = [(one, leaf) for one, leaf in known if leaf]
+        discovered = [certificate.about for certificate in seen if counts_in_reports(certificate)]
         return Evidence(
             at=now,
             total=len(rows),
@@ -183,6 +189,8 @@ class Witness:
             paces=await self._paces([row.certificate for row in rows], now),
             audit=audit,
             certificates=found,
+            discovered=discovered,
+            discovered_keys=_counted([key_name(sighting) for sighting in discovered]),
         )
 
     async def _read(self, certificates: Sequence[Certificate]) -> None:
@@ -261,6 +269,11 @@ class Witness:
             for issuer in sorted(numbers)
             for days in _SPANS
         ]
+
+
+def key_name(sighting: Sighting) -> str:
+    """Return the key type of a discovered certificate, spelled like `Leaf.key`."""
+    return sighting.encryption.removesuffix("-0")
 
 
 def _counted(values: Sequence[str]) -> Mapping[str, int]:

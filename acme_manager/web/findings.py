@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from datetime import UTC, timedelta
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 from quart import Blueprint, Response
@@ -17,13 +18,16 @@ from acme_manager.domain.keys import key_type_for
 from acme_manager.domain.names import searchable
 from acme_manager.domain.searching import fits, words_in
 from acme_manager.domain.sighting import WEB_UI, Verdict, findings_in
+from acme_manager.domain.times import rfc3339
 from acme_manager.domain.titles import address
 from acme_manager.domain.token import Scope
 from acme_manager.pki_files import PkiFile
+from acme_manager.services.catalogue.row import WEAKNESSES
 from acme_manager.services.sightings.sightings import SeenCertificate
-from acme_manager.structure import Checkpoints
+from acme_manager.services.sightings.weaknesses import weaknesses_of
+from acme_manager.structure import Gently
 from acme_manager.web.forms import Form, form_page
-from acme_manager.web.page import go_to, page, part_of, wants_json
+from acme_manager.web.page import csv_file, go_to, page, part_of, wants_json
 from acme_manager.web.viewer import Viewer, find_viewer
 from acme_manager.web.words import moment
 
@@ -31,6 +35,7 @@ routes = Blueprint("ui_findings", __name__, url_prefix="/ui")
 
 _YEAR = timedelta(days=365)
 _ISSUER = "ISSUER"
+_CSV_COLUMNS = ("names", "state", "key", "weaknesses", "issuer", "serial", "not_before", "not_after", "seen_at")
 VERDICTS = {
     Verdict.UNKNOWN: (Tone.WARN, "Unknown"),
     Verdict.OLD: (Tone.WARN, "Old one served"),
@@ -42,18 +47,11 @@ VERDICTS = {
 @routes.get("/findings")
 async def findings() -> Response:
     """Show a part of them, or return all matches to programs."""
-    viewer, args = await find_viewer(), current_request().args
-    viewer.require_login()
-    words = words_in(args.get("q", ""))
-    found = await services().sightings.find(viewer.read_access)
-    if words:
-        everything, found, turns = found, list[SeenCertificate](), Checkpoints()
-        for one in everything:
-            if fits(words, _haystack(one)):
-                found.append(one)
-            await turns.take()
+    viewer = await find_viewer()
+    args = current_request().args
+    found = await _matching(viewer)
     counts = Counter([one.verdict for one in found])
-    shown = [one for one in found if one.verdict == args["state"]] if args.get("state") else found
+    shown = _in_state(found)
     now = partial(services().sightings.current, access=viewer.read_access)
     if wants_json():
         return answer_list(map(now, shown))
@@ -63,14 +61,63 @@ async def findings() -> Response:
         **part_of(shown, now),
         counts=counts,
         verdicts=VERDICTS,
+        weaknesses_of=weaknesses_of,
+        weakness=WEAKNESSES.get(args.get("weakness", "")),
         take_over=partial(take_over, viewer),
         may_add=viewer.may(Scope.REPORT) and viewer.session,
     )
 
 
+@routes.get("/findings-csv")
+async def export() -> Response:
+    """Return the discovered certificates that match the page's filters as CSV."""
+    viewer = await find_viewer()
+    certificates = _in_state(await _matching(viewer))
+    rows = [
+        _csv_row(services().sightings.current(certificate, viewer.read_access))
+        async for certificate in Gently(certificates)
+    ]
+    return csv_file("discovered-certificates", _CSV_COLUMNS, rows)
+
+
+async def _matching(viewer: Viewer) -> Sequence[SeenCertificate]:
+    """Return the visible certificates that match the request's search words and its `weakness` filter."""
+    viewer.require_login()
+    args = current_request().args
+    words = words_in(args.get("q", ""))
+    weakness = args.get("weakness", "")
+    found = await services().sightings.find(viewer.read_access)
+    if words:
+        found = [certificate async for certificate in Gently(found) if fits(words, _haystack(certificate))]
+    if weakness:
+        found = [certificate async for certificate in Gently(found) if weakness in weaknesses_of(certificate)]
+    return found
+
+
+def _in_state(certificates: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
+    state = current_request().args.get("state")
+    return [certificate for certificate in certificates if certificate.verdict == state] if state else certificates
+
+
+def _csv_row(certificate: SeenCertificate) -> tuple[str, ...]:
+    facts = certificate.about
+    return (
+        facts.names,
+        VERDICTS[certificate.verdict][1],
+        facts.encryption,
+        " ".join(weaknesses_of(certificate)),
+        facts.issuer,
+        facts.serial,
+        rfc3339(datetime.fromtimestamp(facts.begins, UTC)),
+        rfc3339(datetime.fromtimestamp(facts.ends, UTC)),
+        " ".join(sighting.place or sighting.file for sighting in certificate.seen),
+    )
+
+
 def _haystack(one: SeenCertificate) -> str:
     places = (f"{it.place} {it.file} {it.program} {it.by}" for it in one.seen)
-    return searchable(" ".join((one.about.names, one.about.issuer, one.about.serial, *places)))
+    keys = (one.about.encryption, key_type_for(one.about.encryption))
+    return searchable(" ".join((one.about.names, one.about.issuer, one.about.serial, *keys, *places)))
 
 
 def take_over(viewer: Viewer, one: SeenCertificate) -> str:

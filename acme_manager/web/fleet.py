@@ -21,8 +21,9 @@ from acme_manager.domain.condition import Tone
 from acme_manager.domain.forecast import NEVER
 from acme_manager.domain.times import rfc3339
 from acme_manager.domain.titles import of_certificate
-from acme_manager.services.catalogue.row import LIFETIMES, NOTHING, CatalogueRow
+from acme_manager.services.catalogue.row import LIFETIMES, NOTHING, WEAKNESSES, CatalogueRow
 from acme_manager.services.catalogue.views import CryptoInventory
+from acme_manager.services.sightings.weaknesses import count_weaknesses
 from acme_manager.structure import Checkpoints
 from acme_manager.web.page import csv_file, go_to, page_or_json, queried_number
 from acme_manager.web.viewer import Viewer, find_viewer
@@ -172,11 +173,13 @@ async def inventory() -> Response:
     viewer = await find_viewer()
     found = await services().catalogue.inventory(viewer.read_access)
     groups = groups_of(found, viewer)
+    discovered = await _discovered_weaknesses(viewer)
     return await page_or_json(
         "inventory.html",
         viewer,
-        found,
+        msgspec.structs.asdict(found) | {"discovered_weaknesses": discovered},
         found=found,
+        discovered=[(code, WEAKNESSES[code].sentence, count) for code, count in discovered.items()],
         fleet=Fleet(found.total),
         counted=[one for one in groups if len(one.counts) > 1],
         same=[(one.title, *one.lines[0]) for one in groups if len(one.counts) == 1],
@@ -188,7 +191,15 @@ async def export() -> Response:
     """Return the figures as CSV, one per line: what is counted by, the value, and the count."""
     viewer = await find_viewer()
     found = await services().catalogue.inventory(viewer.read_access)
-    return csv_file("inventory", ("by", "value", "certificates"), _figures(found, viewer))
+    discovered = [("discovered weakness", *entry) for entry in (await _discovered_weaknesses(viewer)).items()]
+    return csv_file("inventory", ("by", "value", "certificates"), [*_figures(found, viewer), *discovered])
+
+
+async def _discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
+    """Count the weaknesses of the discovered certificates that the viewer may see. The public sees none."""
+    if viewer.public:
+        return {}
+    return await count_weaknesses(await services().sightings.find(viewer.read_access))
 
 
 def _figures(found: CryptoInventory, viewer: Viewer) -> Iterator[tuple[str, str, int]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
@@ -12,9 +13,9 @@ from quart import Blueprint, Response
 from acme_manager import __version__
 from acme_manager.api.answers import answer_list
 from acme_manager.api.request import services
-from acme_manager.domain.sighting import Verdict
+from acme_manager.domain.sighting import Sighting, Verdict
 from acme_manager.domain.times import rfc3339
-from acme_manager.services.evidence import LOOKS_BACK, Evidence
+from acme_manager.services.evidence import LOOKS_BACK, Evidence, key_name
 from acme_manager.web.findings import VERDICTS
 from acme_manager.web.page import csv_file, page
 from acme_manager.web.viewer import find_overseer
@@ -77,8 +78,9 @@ async def as_cyclonedx() -> Response:
 
 
 def _components(found: Evidence) -> Iterator[Mapping[str, Any]]:
-    for kind in ("key", "signature"):
-        for name in found.counts[kind]:
+    algorithms = {"key": {**found.counts["key"], **found.discovered_keys}, "signature": found.counts["signature"]}
+    for kind, names in algorithms.items():
+        for name in names:
             levels = {"nistQuantumSecurityLevel": 0}  # large quantum computers could break all that CAs accept
             if name in _BITS:
                 levels["classicalSecurityLevel"] = _BITS[name]
@@ -104,6 +106,23 @@ def _components(found: Evidence) -> Iterator[Mapping[str, Any]]:
                 _property("owner", one.owner),
             ],
         }
+    yield from map(_discovered_component, found.discovered)
+
+
+def _discovered_component(sighting: Sighting) -> Mapping[str, Any]:
+    facts = {
+        "issuerName": sighting.issuer,
+        "notValidBefore": rfc3339(datetime.fromtimestamp(sighting.begins, UTC)),
+        "notValidAfter": rfc3339(datetime.fromtimestamp(sighting.ends, UTC)),
+        "certificateFormat": "X.509",
+    }
+    return {
+        "type": _ASSET,
+        "bom-ref": f"discovered {sighting.certificate}",
+        "name": sighting.names.partition(",")[0],
+        "cryptoProperties": {"assetType": "certificate", "certificateProperties": facts},
+        "properties": [_property("key", key_name(sighting)), _property("discovered", "true")],
+    }
 
 
 def _property(name: str, value: object) -> Mapping[str, str]:

@@ -190,7 +190,12 @@ TRAITS: Mapping[str, Callable[[CatalogueRow], str]] = {
 
 
 @lru_cache(maxsize=256)
-def _is_short(key_type: str) -> bool:
+def is_long_lifetime(days: float) -> bool:
+    """Return True for a lifetime that browsers refuse."""
+    return _LONGEST_LIFE + _SLACK < days < NEVER
+
+
+def is_short_rsa_key(key_type: str) -> bool:
     """Return whether this is an RSA key with fewer than `_LEAST_RSA` bits."""
     bits = key_type.removeprefix("rsa")
     return bits != key_type and bits.isdecimal() and int(bits) < _LEAST_RSA
@@ -211,11 +216,11 @@ class Weak(msgspec.Struct, frozen=True):
 WEAKNESSES: Mapping[str, Weak] = {
     "short_rsa": Weak(
         f"RSA keys shorter than {_LEAST_RSA} bits",
-        lambda rows, _now: [row for row in rows if _is_short(row.key_type)],
+        lambda rows, _now: [row for row in rows if is_short_rsa_key(row.key_type)],
     ),
     "long_life": Weak(
         f"Lifetimes longer than {_LONGEST_LIFE:g} days",
-        lambda rows, _now: [row for row in rows if _LONGEST_LIFE + _SLACK < row.life < NEVER],
+        lambda rows, _now: [row for row in rows if is_long_lifetime(row.life)],
     ),
     "old_key": Weak(
         "Host keys reused for about two years or longer",

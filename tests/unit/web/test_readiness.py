@@ -11,17 +11,19 @@ from pathlib import Path
 
 import attrs
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
 from acme_manager.config.model import Common
 from acme_manager.domain.certificate import certificate_from_json
+from acme_manager.domain.keys import common_name
 from acme_manager.domain.report import Installed, Report, Served
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
-from tests.unit.domain.test_pem_files import LEAF
+from tests.unit.domain.test_pem_files import BEGIN, LEAF
 from tests.unit.services.sightings.test_sightings import told
 from tests.unit.services.world import ALICE, MovableClock, wish, with_limits
 from tests.unit.web.browser import Page, administrator, owner
@@ -153,3 +155,39 @@ async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_repo
         assert found.elsewhere == {"unknown": 1}
         assert "1 certificate could not be read yet" in page.said
         assert shown(page, "elsewhere") == {"Unknown": "1"}
+
+
+async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:
+    key = rsa.generate_private_key(65537, 1024)
+    name = common_name("printer.example.com")
+    printer = x509.CertificateBuilder(name, name, key.public_key(), 1, BEGIN, BEGIN.replace(year=2036)).sign(
+        key, SHA256()
+    )
+    async with open_api(clock=MovableClock()) as api:
+        await furnish(api)
+        browser = await administrator(api)
+        assert "None found" in (await browser.get("inventory")).id("weak").text
+        await api.services.sightings.take("", told("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443")))
+
+        weaknesses = (await browser.get("inventory")).id("weak").text
+        assert "RSA keys shorter than 2048 bits 1 discovered certificate" in weaknesses
+        assert "Lifetimes longer than 398 days 1 discovered certificate" in weaknesses
+        assert "discovered weakness,short_rsa,1" in (await browser.get("inventory-csv")).body
+        assert "1 discovered" not in (await (await owner(api)).get("inventory")).text, "another owner does not see it"
+
+        for query in ("weakness=short_rsa", "q=rsa1024"):
+            page = await browser.get(f"findings?{query}")
+            assert "RSA-1024 Weak key" in page.text
+            assert "www.example.com" not in page.text
+        _, row = csv.reader((await browser.get("findings-csv?weakness=long_life")).body.splitlines())
+        assert (row[0], row[2], row[3], row[-1]) == (
+            "printer.example.com",
+            "RSA-1024",
+            "short_rsa long_life",
+            "10.0.0.9:443",
+        )
+
+        assert shown(await browser.get("readiness"), "cryptography")["RSA-1024"] == "1"
+        inventory = (await browser.get("readiness-cyclonedx")).body
+        assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(inventory) is None
+        assert {"RSA-1024", "printer.example.com"} <= {entry["name"] for entry in json.loads(inventory)["components"]}
