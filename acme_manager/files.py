@@ -35,15 +35,6 @@ def replacement(path: Path, rights: Rights = nullcontext) -> Iterator[BinaryIO]:
     """
     with rights():
         into = _open_special(path)
-        if into is None:
-            while path.is_symlink():  # not `resolve`: a folder may be in another mount namespace (/proc/PID/root)
-                path = path.parent / path.readlink()
-            name = f".{path.name[:_LONGEST_NAME]}."
-            try:
-                opened = tempfile.NamedTemporaryFile(dir=path.parent, prefix=name, suffix=".new", delete=False)  # noqa: SIM115
-            except OSError as error:
-                error.filename = str(path)  # nobody knows the other name
-                raise
     if into is not None:
         with _naming(path), into, _naming(Path(tempfile.gettempdir())), tempfile.TemporaryFile() as kept:
             yield cast("BinaryIO", kept)
@@ -51,6 +42,15 @@ def replacement(path: Path, rights: Rights = nullcontext) -> Iterator[BinaryIO]:
             with _naming(path):
                 shutil.copyfileobj(kept, into)
         return
+    with rights():
+        while path.is_symlink():  # not `resolve`: a folder may be in another mount namespace (/proc/PID/root)
+            path = path.parent / path.readlink()
+        name = f".{path.name[:_LONGEST_NAME]}."
+        try:
+            opened = tempfile.NamedTemporaryFile(dir=path.parent, prefix=name, suffix=".new", delete=False)  # noqa: SIM115
+        except OSError as error:
+            error.filename = str(path)  # the temporary name means nothing to the user
+            raise
     with _naming(path), opened as file:
         new = Path(file.name)
         try:

@@ -123,11 +123,12 @@ def _checked(variable: str, value: str, remedy: str) -> str:
         typo = parts.hostname in {None, "", "http", "https"}  # http:/proxy:3128
         cut = "@" in parts.path + parts.query + parts.fragment  # a password with / ? or #
         complete = not (typo or cut or parts.port == 0 or parts.path.endswith(".pac") or re.search(r"\s", url))
+        scheme = parts.scheme if complete else ""
     except ValueError:
-        complete = False
-    if complete and parts.scheme in {"socks5", "socks5h"} and find_spec("socksio") is None:
+        scheme = ""
+    if scheme in {"socks5", "socks5h"} and find_spec("socksio") is None:
         raise ProxyUnusable(variable, f"specifies a SOCKS proxy, which is not supported: {remedy}")
-    if not complete or parts.scheme not in {"http", "https", "socks5", "socks5h"}:
+    if scheme not in {"http", "https", "socks5", "socks5h"}:
         raise ProxyUnusable(
             variable,
             "must be a URL like http://proxy.example:3128; in a password, special characters must be percent-encoded",

@@ -178,9 +178,10 @@ def address(name: str, what: str, default: str = "") -> str:
     try:
         parts = urllib.parse.urlsplit(url)
         good = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and "@" not in parts.netloc
+        good = good and not (parts.query or parts.fragment)
     except ValueError:
         good = False
-    if not good or parts.query or parts.fragment or not (url.isascii() and url.isprintable()):
+    if not good or not (url.isascii() and url.isprintable()):
         raise Refused(f"{name}: it must be {what}, such as https://host:8443, without a user name and password")
     return url
 

@@ -254,11 +254,13 @@ async def _parts(
 
 async def _page(audit: Audit, query: AuditSearch, cursor: str) -> AuditPage:
     """Return a page; if storage does not answer, ask again for half a minute. Raises StorageUnavailable."""
+    error = ""
     for attempt in range(_ATTEMPTS):
         page = await audit.search(query, limit=_PAGE, before=cursor)
         if not page.trouble:
             return page
+        error = page.trouble
         if not cursor and attempt:
             break
         await trio.sleep(_PAUSE)
-    raise StorageUnavailable(f"the audit log can't be read: {page.trouble}")
+    raise StorageUnavailable(f"the audit log can't be read: {error}")

@@ -211,6 +211,9 @@ class Forwarder:
             return {}
         try:
             url = self._url().copy_with(path="/health")
+        except NotLeader as error:
+            return {PART: str(error)}
+        try:
             headers = {"Connection": "close", HOP: self._cluster.name}  # the next look sees a certificate again
             asked = httpx.Request("GET", url, headers=headers, extensions={"timeout": TIMEOUT.as_dict()})
             with trio.fail_after(_PATIENCE):

@@ -151,9 +151,12 @@ def parse_value(flag: Flag, text: str) -> FlagValue:
         case FlagType.BOOL:
             return go_boolean(text)
         case FlagType.INT:
-            number: float = _parse_int(text)
+            return _within_limits(flag, _parse_int(text))
         case FlagType.DURATION:
-            number = parse_go_duration(text)
+            return _within_limits(flag, parse_go_duration(text))
+
+
+def _within_limits(flag: Flag, number: float) -> float:
     if (flag.low is not None and number < flag.low) or (flag.high is not None and number > flag.high):
         low, high = (None if bound is None else format_value(flag.kind, bound) for bound in (flag.low, flag.high))
         raise ValueError(f"must be {f'at least {low}' if high is None else f'between {low} and {high}'}")

@@ -154,14 +154,15 @@ def _with_network(flags: Flags, members: Sequence[str]) -> Flags:
     """
     from acme_manager.ring.settings import lacks_network, with_members
 
+    found = with_members(flags, members)
     for second in range(_LONGEST_BOOT):
-        found = with_members(flags, members)
         if not lacks_network(found):
             break
         if not second:
             structlog.get_logger(__name__).warning("waiting for the network", most=f"{_LONGEST_BOOT} s")
         Systemd().starting("waiting for the network: this host has no address yet")
         time.sleep(1)
+        found = with_members(flags, members)
     return found
 
 

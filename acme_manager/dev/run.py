@@ -407,10 +407,10 @@ async def _start(stack: AsyncExitStack, storage: StorageFolder, folder: Folder, 
             if _PORT_TAKEN not in str(error) or attempt == _ATTEMPTS - 1:
                 raise
         else:
+            with trio.move_on_after(_STORAGE_PATIENCE):
+                await supervisor.usable.wait()
+                return port
             break
-    with trio.move_on_after(_STORAGE_PATIENCE):
-        await supervisor.usable.wait()
-        return port
     raise DevFailed(f"OpenBao is not ready after {_STORAGE_PATIENCE:g} s; its log is {storage.log}")
 
 

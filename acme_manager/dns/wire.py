@@ -250,6 +250,7 @@ async def ask(
 
     The socket is connected, so that a closed port is noticed immediately.
     """
+    tcp = False
     try:
         question = _Question(dns.name.from_text(name + "."), kind, recurse, validated)
         for share, tcp in _TRIES:

@@ -95,14 +95,14 @@ def _in_scan(run: str) -> Iterator[SeenLeaf]:
 def _on_host(host: ElementTree.Element) -> Iterator[SeenLeaf]:
     # Names that share an address may have certificates of their own, so a name that was scanned comes first.
     identities = [*host.findall("hostnames/hostname[@type='user']"), *host.findall("address")]
-    address = next((identity.get("name") or identity.get("addr", "") for identity in identities), "")
+    address = next((identity.get("name") or identity.get("addr") or "" for identity in identities), "")
     if not address:
         return
     if ":" in address:
         address = f"[{address}]"
     for port in host.iter("port"):
         service = port.find("service")
-        program = "" if service is None else service.get("product") or service.get("name", "")
+        program = "" if service is None else service.get("product") or service.get("name") or ""
         for script in port.iter("script"):
             # nmap before version 7 has the certificate only in `output`, with -vv.
             output = "\n".join((*script.itertext(), script.get("output", "")))

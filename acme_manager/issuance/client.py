@@ -225,7 +225,9 @@ class AcmeClient:
         """
         nonce = self._nonces.pop() if self._nonces else None
         kept = nonce is not None and not once
-        for _ in range(_NONCE_TRIES):
+        tries = 0
+        while True:
+            tries += 1
             if nonce is None:
                 answer = await self._ask_for_nonce()
                 nonce = answer.headers.get("replay-nonce")
@@ -243,7 +245,8 @@ class AcmeClient:
                 if nonce and _SHAPE.fullmatch(nonce):  # invalid ones are ignored (RFC 8555 section 6.5.1)
                     self._nonces.append(nonce)
                 return answer
-        return answer
+            if tries == _NONCE_TRIES:
+                return answer
 
     async def _ask_for_nonce(self) -> CaResponse:
         """Ask with HEAD, and with GET where something before the CA refuses that (RFC 8555 section 7.2 has both)."""

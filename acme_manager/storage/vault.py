@@ -167,6 +167,7 @@ class VaultStorage(Storage):
         if self.format() >= formats.COMPACT and has_many(value):
             document = await trio.to_thread.run_sync(pack, value)
         with self._counted("put", key):
+            doubtful = False
             for may_repeat in (True, False):
                 began = trio.current_time()
                 try:

@@ -214,8 +214,9 @@ class CertificateMetrics:
         totals: Sequence[_Row | _Total]
         if due:
             totals, counts = await _add_up(rows, self._counters.all())
-        rows = await _written(rows, now if due else None)
-        if not due:
+            rows = await _written(rows, now)
+        else:
+            rows = await _written(rows, None)
             # Without what was added up: a certificate's counts would increase there again once it was deleted.
             totals, counts = rows, {one.labels: one for one in self._counters.all() if not one.is_sum}
         # While there is no leader, the last one still counts them.

@@ -248,6 +248,9 @@ class LeftRecords:
         """
         try:
             record = record_of(value)
+        except DnsFailed as error:
+            return str(error)
+        try:
             await self.solvers.remove(record)
         except DnsFailed as error:
             if not self._is_older(value, _SHOWN) or not await self.solvers.is_gone(record):
