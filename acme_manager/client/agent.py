@@ -22,6 +22,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.client.config.load import file_digest
 from acme_manager.client.metrics import serve_metrics
+from acme_manager.client.optional import REPORT_TIMEOUT_SECONDS, OptionalTask, isolated
 from acme_manager.client.run import INVALID, UNREACHABLE, LastList, Runner, RunResult
 from acme_manager.client.server.manager import Event, ManagerRefused
 from acme_manager.errors import AcmeManagerError, ConfigInvalid
@@ -52,7 +53,7 @@ async def serve(runner: Runner, registry: CollectorRegistry) -> None:
             runner.keep_open(nursery)
             nursery.start_soon(serve_metrics, flags, registry, runner.metrics.http_requests)
             nursery.start_soon(follow, runner.events, runner.last_list, agent.wake)
-            nursery.start_soon(runner.services.listen, agent.wake)
+            nursery.start_soon(runner.verifier.listen, agent.wake)
             if flags.cleanup_enabled:
                 nursery.start_soon(agent.call_for_cleanup)
             nursery.start_soon(agent.obey, signals)
@@ -136,7 +137,7 @@ class Agent:
             foreseen = isinstance(error, AcmeManagerError | OSError)
             what = str(error) if foreseen else f"{type(error).__name__}: {error}"
             _log.error("run failed", err=what, told="undone", **({} if foreseen else {"exc_info": error}))
-            with suppress(AcmeManagerError, OSError):  # which may be why it has failed
+            with isolated(OptionalTask.REPORTING, self.runner.metrics, REPORT_TIMEOUT_SECONDS):
                 await self.runner.report_failure(what)
             return RunResult(problems=[str(error)], code=INVALID)
         for problem in outcome.problems:

@@ -23,9 +23,11 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager import __version__
 from acme_manager.client.checks.probe import RELOAD, ProbeResult, parse_check, probe
+from acme_manager.client.checks.verifier import CHECK_TIMEOUT_SECONDS, not_verified
 from acme_manager.client.comparing import has_gone_back
 from acme_manager.client.config.devices import device_of, lacks, unfit
 from acme_manager.client.config.model import REFERENCE, Destination, WantedCertificate, names_of
+from acme_manager.client.optional import OptionalTask, isolated
 from acme_manager.client.record.record import PAUSES, UNSEEN, FailureCause, Handover, Stage, key_of
 from acme_manager.client.server.manager import as_requested
 from acme_manager.client.server.report import printable, served_as, this_host
@@ -219,9 +221,9 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def unseen(self) -> str:
         """Why nobody knows whether it has what its program says; empty if somebody does."""
-        if not self.handover.done or self.handover.stage is Stage.SERVED:
+        if not self.handover.done or self.handover.verified or self.wrong:
             return ""
-        return f"not seen yet: {self.shown.why}" if self.shown is not None else UNSEEN
+        return self.handover.in_words if self.handover.unverified else UNSEEN
 
 
 @attrs.frozen(kw_only=True, eq=False)
@@ -257,7 +259,7 @@ class Distribution:
 
     async def _preview(self, wanted: WantedCertificate, parts: Parts, destination: Destination) -> Seen:
         program, known = DestinationProgram(destination, self.runner), Handover()
-        shown = await _look(program, wanted, parts)
+        shown = await _look(self.tools, program, wanted, parts)
         plan = "its program can't test the log-in"
         try:
             self._require_fit(wanted, parts, program)
@@ -290,13 +292,14 @@ class Distribution:
         notes, version = self.tools.state_file.notes, fingerprint(parts.certificate)
         known = notes.handover(destination.name, wanted.identity).of(version)
         rests, half = await self._rests(known, program), known.stage is Stage.FAILED and known.halfway
-        shown = await _look(program, wanted, parts, rests=rests or held or half)
+        shown = await _look(self.tools, program, wanted, parts, rests=rests or held or half)
         now, answers = self.tools.now, shown is not None and bool(shown.serial)
         known = _after_look(known, shown, now, other=answers or not destination.check)
         if known.done and not (rests or destination.check):
             known = attrs.evolve(known, next_try=now + _ASKED_AGAIN)
         late, asked = trio.current_time() > self._until, destination.name in {*self.only, *self.wished, *self.changed}
-        done = known.stage is Stage.SERVED if asked else known.done  # it may have been reset
+        confirmed = known.stage is Stage.SERVED and not (shown is not None and shown.unseen)
+        done = confirmed if asked else known.done  # it may have been reset
         rival = (
             ""
             if done or asked or self.tools.forced or known.tries < _FAIR
@@ -311,9 +314,11 @@ class Distribution:
                 self._require_fit(wanted, parts, program)
                 await program.deliver(facts(wanted, parts))
                 known = known.delivered(self.tools.now)
-                shown = await _look(program, wanted, parts, delivered=True)
+                shown = await _look(self.tools, program, wanted, parts, delivered=True)
             except ProgramFailed as error:
-                shown = await _look(program, wanted, parts, rests=error.cause is not FailureCause.UNAVAILABLE)
+                shown = await _look(
+                    self.tools, program, wanted, parts, rests=error.cause is not FailureCause.UNAVAILABLE
+                )
                 off = bool(destination.check) and shown is not None and not (shown.serial or shown.unseen)
                 cause = FailureCause.UNAVAILABLE if off else error.cause
                 known = known.failed(str(error), cause, self.tools.now, off=off)
@@ -411,6 +416,7 @@ def key_type_of(certificate: str) -> str:
 
 
 async def _look(
+    tools: Tools,
     program: DestinationProgram,
     wanted: WantedCertificate,
     parts: Parts,
@@ -426,7 +432,9 @@ async def _look(
     if program.destination.check:
         check = parse_check(program.destination.check)
         patience = RELOAD if delivered else 0.0
-        return await probe(check, parts.certificate, name=wanted.domain, patience=patience)
+        with isolated(OptionalTask.VERIFICATION, tools.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+            return await probe(check, parts.certificate, name=wanted.domain, patience=patience, now=tools.server_time)
+        return not_verified(outcome.failure)
     if rests or not await program.can("verify"):
         return None
     try:
@@ -437,7 +445,11 @@ async def _look(
 
 
 def _after_look(known: Handover, shown: ProbeResult | None, now: float, *, other: bool) -> Handover:
-    return known if shown is None or shown.unseen else known.looked(shown.why, now, other=other)
+    if shown is None:
+        return known
+    if shown.unseen:
+        return known.not_verified(shown.why) if known.done else known
+    return known.looked(shown.why, now, other=other)
 
 
 def result_of(round_: Sequence[Seen], troubles: Iterable[str]) -> Round:

@@ -86,6 +86,12 @@ class ClientMetrics:
         self.rollbacks = counter("local_certificate_rollbacks_total", "Rollbacks after a failed command")
         self.installed = counter("local_certificate_installed_total", "Certificate versions installed")
         self.steps = counter("local_steps_total", "Steps of runs, by action", "action", "status")
+        self.optional_failures = counter(
+            "client_optional_failures_total",
+            "Errors and timeouts in discovery, verification and reporting, which never fail a run",
+            "task",
+            "reason",
+        )
         self.config_error = gauge("certificate_config_error", "1 while the configuration file can't be used")
         self.config_objections = gauge("client_config_objections", "Configured values that -config-check refuses")
         self.role = gauge("client_role", "1 in full mode, 2 in pull mode")

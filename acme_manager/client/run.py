@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.client.apply import FailedOrder, StepResult, StepRunner
-from acme_manager.client.checks.services import HostServices, look_at_services, with_found
+from acme_manager.client.checks.verifier import Verification, Verifier
 from acme_manager.client.config.load import LastConfiguration, Loaded, has_settled, load_client
 from acme_manager.client.config.model import ClientConfig, CommonSection
 from acme_manager.client.destinations import Distribution, Round, Rounds, Wishes, file_changed_at, reports_of, result_of
@@ -30,6 +31,7 @@ from acme_manager.client.flags import ClientFlags
 from acme_manager.client.hooks import CommandHooks, revoke_replaced
 from acme_manager.client.kept import KeptOpen
 from acme_manager.client.metrics import FULL, PULL, ClientMetrics
+from acme_manager.client.optional import REPORT_TIMEOUT_SECONDS, OptionalTask, isolated
 from acme_manager.client.planning import NeighbourState, OnDisk, PlannedStep, Situation, StepKind, Unknown, plan
 from acme_manager.client.record.record import KnownCertificate, ListedCertificates, Notes
 from acme_manager.client.record.state_file import Change, open_state_file, reported
@@ -55,7 +57,7 @@ from acme_manager.domain.times import span
 from acme_manager.errors import ConfigInvalid
 from acme_manager.plugins import PluginRunner
 from acme_manager.ports import Clock
-from acme_manager.structure import together
+from acme_manager.structure import in_folder, together
 from acme_manager.trust import state_of_trust
 from acme_manager.warned import memory
 
@@ -67,6 +69,8 @@ _log = structlog.get_logger(__name__)
 _AT_ONCE = 4  # steps; the server and its CA do most of the work
 _OUTSIDE = re.compile(r"[/\\\0]|\.\.|\A\.?\Z")  # of a folder: where a path leads with such a name in it
 _MOST = 3000  # characters of names in a request; proxies accept about 8000
+_CONFIGURATION_WARNING = "configuration warning"
+EMPTY_CONFIGURATION = "the configuration file is empty, so nothing is looked after"
 _DELETIONS = frozenset({StepKind.DELETE, StepKind.REMOVE})
 _ONLY_HERE = frozenset({StepKind.KEEP, StepKind.FETCH, StepKind.RESTORE, StepKind.REPAIR})
 
@@ -153,7 +157,7 @@ class Runner:
     connections: KeptOpen[httpx.AsyncClient] = attrs.field(factory=KeptOpen)
     storage: KeptOpen[VaultStorage] = attrs.field(factory=KeptOpen)
     renewed_token: RenewedToken = attrs.field(factory=RenewedToken)
-    services: HostServices = attrs.field(factory=HostServices)
+    verifier: Verifier = attrs.field(default=attrs.Factory(lambda self: Verifier(self.metrics), takes_self=True))
     trust_files: TrustFiles = attrs.field(factory=TrustFiles)
     wishes: Wishes = attrs.field(factory=Wishes)
     rounds: Rounds = attrs.field(factory=Rounds)
@@ -221,7 +225,7 @@ class Runner:
         """
         loaded = await trio.to_thread.run_sync(self.load)
         for warning in loaded.warnings:
-            _log.warning("configuration warning", where=warning.where, err=warning.message)
+            _log.warning(_CONFIGURATION_WARNING, where=warning.where, err=warning.message)
         for objection in loaded.objections:
             _log.error("configuration refused by -config-check", where=objection.where, err=objection.message)
         self.metrics.config_objections.set(len(loaded.objections))
@@ -253,7 +257,7 @@ class Runner:
             situation = await trio.to_thread.run_sync(look)
             self._compare_clocks(situation)
             tools = Tools(config, manager, state_file, self.metrics, self.clock, forced)
-            situation = await with_answers(situation, tools, self.services)
+            situation = await with_answers(situation, tools, self.verifier)
             yield RunView(loaded=loaded, tools=tools, backup=backup, situation=situation, steps=plan(situation))
 
     def _compare_clocks(self, situation: Situation) -> None:
@@ -313,7 +317,7 @@ class Runner:
         """Carry out the view's steps, and all that follows from them."""
         self.metrics.role.set(PULL if self.flags.pull_only else FULL)
         if view.tools.config == ClientConfig():
-            return RunResult(problems=["the configuration file is empty, so nothing is looked after"], code=INCOMPLETE)
+            return RunResult(problems=[EMPTY_CONFIGURATION], code=INCOMPLETE)
         invalid = view.loaded.invalid
         problems = [f"the last configuration stays in use: {invalid}"] if invalid else []
         with reported(problems):
@@ -346,7 +350,12 @@ class Runner:
         problems += await self.trust_files.update(view.tools)
         delivered = hooks.due.keys()
         failed = [*refused, *await hooks.after()]
-        await self._check(view, hooks, delivered, problems)
+        verification, not_served = await self._verify(view, hooks, delivered)
+        if not isinstance(view.situation.server, Unknown):
+            messages = await self._record_result(view, verification, problems, command_failed=bool(failed))
+            with isolated(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
+                await self._report(view, verification, messages, delivered)
+        problems += not_served
         problems += hooks.troubles
         distributes = view.tools.config.destinations or self.metrics.destinations.told
         round_ = await self.rounds.make(partial(self._distribute, view)) if distributes else Round()
@@ -355,7 +364,7 @@ class Runner:
         if isinstance(unknown, Unknown):
             return RunResult(done=done, problems=[*problems, *failed, unknown.why], code=UNREACHABLE)
         with reported(problems):
-            problems += [] if refused else await revoke_replaced(view.tools, self.services.sights.old)
+            problems += [] if refused else await revoke_replaced(view.tools, verification.not_revocable)
         code = COMMAND_FAILED if failed else INCOMPLETE if problems else OK
         if code == OK:
             self.metrics.last_run.set(self.clock.now().timestamp())
@@ -393,9 +402,10 @@ class Runner:
             found = await distribution.make_round()
             if not distribution.troubles:
                 self.metrics.destinations.forget_others()
-            reports = () if isinstance(server, Unknown) else reports_of(found, server, redelivers=not self.flags.once)
-            for report in reports:
-                await self.reporter.offer(manager, report, view.tools.now)
+            if not isinstance(server, Unknown):
+                with isolated(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
+                    for report in reports_of(found, server, redelivers=not self.flags.once):
+                        await self.reporter.offer(manager, report, view.tools.now)
         return result_of(found, distribution.troubles)
 
     def distribution(self, tools: Tools, only: Collection[str] = ()) -> Distribution:
@@ -409,46 +419,73 @@ class Runner:
             configured_at=file_changed_at(Path(self.flags.config_path)),
         )
 
-    async def _check(self, view: RunView, hooks: CommandHooks, delivered: Collection[str], problems: list[str]) -> None:
-        """Check that services show what is installed now, and add those that don't to the problems of the run.
+    async def _verify(
+        self, view: RunView, hooks: CommandHooks, delivered: Collection[str]
+    ) -> tuple[Verification, list[str]]:
+        """Verify that services serve what is installed now. Return the results, and the problems among them."""
+        tools = view.tools
+        verification = await self.verifier.verify(
+            tools.config, view.situation.disk, tools.server_time, changed=delivered, may_reload=True
+        )
+        checked = dict(verification.checked)
+        faults = {
+            identity: "" if result.ok else result.why for identity, result in checked.items() if not result.unseen
+        }
+        failed_checks = [identity for identity, result in checked.items() if result.wrong]
+        retries = await hooks.settle(faults, [identity for identity in failed_checks if checked[identity].serial])
+        problems = []
+        for identity, why in retries.items():
+            if identity in failed_checks:
+                checked[identity] = replace(checked[identity], why=why)
+            else:
+                problems.append(f"{identity} is not delivered: {why}")
+        verification = replace(verification, checked=checked)
+        for identity, why in verification.problems.items():
+            problems.append(f"{identity} is not served: {why}" if identity in failed_checks else f"{identity}: {why}")
+        return verification, problems
 
-        The server gets a report, with the other problems, and what else the log has warned of since the last one.
-        """
-        looks = await look_at_services(view.tools.config, delivered, self.metrics)
-        shown = {identity: "" if look.ok else look.why for identity, look in looks.items() if not look.unseen}
-        wrong = {identity: why for identity, why in shown.items() if why}
-        again = await hooks.settle(shown, [identity for identity in wrong if looks[identity].serial])
-        looks |= {identity: replace(looks[identity], why=again[identity]) for identity in wrong.keys() & again.keys()}
-        found = await self.services.look(view.tools.config.common, view.situation.disk, delivered)
-        self.services.count(found, view.tools.config.certificates, self.metrics)
-        self.metrics.served.forget_others()
-        old = {identity: one.why for identity, one in found.items() if not one.ok and identity not in wrong}
-        looks, at = with_found(looks, found), view.tools.now
-        if not isinstance(view.situation.server, Unknown):
-            now = replace(view.situation, record=view.tools.state_file.record)
-            if delivered or any(step.action is not StepKind.KEEP for step in view.steps):
-                disk = await trio.to_thread.run_sync(partial(on_disk, now))
-                now = replace(now, disk=disk)
-            report = report_of(this_host(), now, looks, at, pull=self.flags.pull_only)
-            warned = [f"{one.text}: {one.about}" for one in memory.latest() if not one.known]
-            warned += [f"{identity}: {look.why}" for identity, look in looks.items() if look.ok and look.why]
-            memory.forget()
-            others = tuple(one for one in (*problems, *warned) if not any(why in one for why in view.undone.values()))
-            with reported([]):  # that a disk is full is among them
-                await view.tools.state_file.change(lambda notes: attrs.evolve(notes, problems=others))
-            undone = tuple(map(printable, (*(f"{identity}: {why}" for identity, why in view.undone.items()), *others)))
-            foreign = tuple(self.services.sights.foreign)
-            crls = await self.trust_files.for_report(view.tools.config.common.certificate_dir)
-            report = attrs.evolve(report, foreign=foreign, undone=undone[:MOST_UNDONE], crls=crls)
-            self.reporter.last = report
-            await self.reporter.offer(view.tools.manager, report, at)
-            if view.tools.config.common.look:
-                await self.reporter.offer_found(view.tools.manager, self.services.sights.found, at)
-        problems += [
-            f"{identity} is not {'served' if identity in wrong else 'delivered'}: {why}"
-            for identity, why in {**wrong, **again}.items()
+    async def _record_result(
+        self, view: RunView, verification: Verification, problems: Sequence[str], *, command_failed: bool
+    ) -> Sequence[str]:
+        """Store the problems and warnings of this run for `status`, and return them for the report."""
+        logged = [entry for entry in memory.latest() if not entry.known and entry.text != _CONFIGURATION_WARNING]
+        memory.forget()
+        warnings = [f"{entry.text}: {entry.about}" for entry in logged]
+        warnings += [f"{_CONFIGURATION_WARNING} about {entry.where}: {entry.message}" for entry in view.loaded.warnings]
+        warnings += [
+            f"{name}: {result.why}" for name, result in verification.results.items() if result.ok and result.why
         ]
-        problems += [f"{identity}: {why}" for identity, why in old.items()]
+
+        def without_repetitions(messages: Sequence[str]) -> tuple[str, ...]:
+            return tuple(message for message in messages if not any(why in message for why in view.undone.values()))
+
+        problems = without_repetitions(problems)
+        last_run = partial(
+            attrs.evolve, problems=problems, warnings=without_repetitions(warnings), command_failed=command_failed
+        )
+        with suppress(OSError):  # a full disk is among the problems already
+            await view.tools.state_file.change(last_run)
+        return *problems, *without_repetitions(warnings)
+
+    async def _report(
+        self, view: RunView, verification: Verification, messages: Sequence[str], delivered: Collection[str]
+    ) -> None:
+        """Send the server what is installed and served, the `messages` of this run, and discovered certificates."""
+        tools = view.tools
+        situation = replace(view.situation, record=tools.state_file.record)
+        if delivered or any(step.action is not StepKind.KEEP for step in view.steps):
+            situation = replace(situation, disk=await in_folder(Reporter, on_disk, situation, patience=math.inf))
+        undone = [*(f"{identity}: {why}" for identity, why in view.undone.items()), *messages]
+        report = attrs.evolve(
+            report_of(this_host(), situation, verification.results, tools.now, pull=self.flags.pull_only),
+            foreign=tuple(self.verifier.sights.foreign),
+            undone=tuple(map(printable, undone[:MOST_UNDONE])),
+            crls=await self.trust_files.for_report(tools.config.common.certificate_dir),
+        )
+        self.reporter.last = report
+        await self.reporter.offer(tools.manager, report, tools.now)
+        if verification.discovery_complete:  # otherwise the server would forget what is missing
+            await self.reporter.offer_found(tools.manager, self.verifier.sights.found, tools.now)
 
     async def _do(self, view: RunView, step_runner: StepRunner) -> tuple[list[StepResult], list[str]]:
         """Carry out all steps: those that can't be undone after the others, deletions last."""

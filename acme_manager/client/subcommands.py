@@ -8,43 +8,45 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, redirect_stdout, suppress
-from datetime import UTC, datetime
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from shlex import quote
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 import trio
 from msgspec.structs import replace
-from rich import box
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 from acme_manager.client.apply import StepRunner
-from acme_manager.client.checks.services import look_at_services, with_found
 from acme_manager.client.checks.settings import place_of
 from acme_manager.client.config.load import load_client
-from acme_manager.client.config.model import ClientConfig, WantedCertificate
+from acme_manager.client.config.model import ClientConfig
 from acme_manager.client.files.layout import paths_of
 from acme_manager.client.flags import ClientFlags
 from acme_manager.client.hooks import CommandHooks
-from acme_manager.client.planning import FileState, OnDisk, PlannedStep, StepKind, Unknown
-from acme_manager.client.record.record import KnownCertificate, Stage
-from acme_manager.client.record.state_file import StateFile, open_state_file
+from acme_manager.client.planning import PlannedStep, StepKind, Unknown
+from acme_manager.client.record.record import KnownCertificate
+from acme_manager.client.record.state_file import open_state_file
 from acme_manager.client.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, Runner, identity_of
 from acme_manager.client.server.manager import Manager, as_requested
 from acme_manager.client.server.report import listed_elsewhere
+from acme_manager.client.status import show_status
+from acme_manager.client.tables import console, row_of, show, show_certificates
 from acme_manager.client.tools import Tools
 from acme_manager.domain.certificate import Certificate, stored_to_json
 from acme_manager.domain.installation import acme_clients, example_name, find_client
 from acme_manager.domain.names import bare_name, names_in
-from acme_manager.domain.times import parse_time
 from acme_manager.errors import AcmeManagerError, NotFound, Rejected
 
 Names = Sequence[str]
 C = TypeVar("C", bound=Certificate | KnownCertificate)
+
+_NOT_INSTALLED_YET = (
+    "{} is not installed yet. A running agent service installs it within 30 seconds; "
+    "without the service, run: acme-manager-client -client.once"
+)
 
 
 class NotConfirmed(Rejected):
@@ -74,40 +76,14 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         async with self.runner.view(cleanup=self._flags.cleanup_enabled) as view:
             unknown = view.situation.server if isinstance(view.situation.server, Unknown) else None
             if unknown and not self._flags.json:
-                _console().print(Text(f"nothing would be done without the server's list: {unknown.why}", style="red"))
+                console().print(Text(f"nothing would be done without the server's list: {unknown.why}", style="red"))
             steps = [{"action": str(it.action), "certificate": it.identity, "reason": it.reason} for it in view.steps]
             show(steps, ("action", "certificate", "reason"), as_json=self._flags.json)
             return UNREACHABLE if unknown else OK
 
     async def status(self, names: Names) -> int:
         """Show what is configured, what the server has, and what is installed."""
-        async with self.runner.view() as view:
-            server, config = view.situation.server, view.tools.config
-            known, steps = {} if isinstance(server, Unknown) else server, {step.identity: step for step in view.steps}
-            looks = await look_at_services(config, (), self.runner.metrics)
-            looks = with_found(looks, await self.runner.services.look(config.common, view.situation.disk, ()))
-            notes = view.tools.state_file.notes
-            idle = bool(notes.ran_at) and notes.next_by < view.tools.now
-            ran = f"the last run was at {datetime.fromtimestamp(notes.ran_at, UTC):%Y-%m-%d %H:%M} UTC"
-            ran += ", and none is due: start the agent, or its timer" * idle
-            left = {**view.undone, "this host": "; ".join((ran,) * idle + notes.problems)}
-            rows, undone = [], {one: why for one, why in left.items() if why and (one in names or not names)}
-            for identity in dict.fromkeys([*config.wanted, *view.situation.disk, *undone]):
-                if names and identity not in names:
-                    continue
-                look, present, step = looks.get(identity), known.get(identity), steps.get(identity)
-                rows.append(
-                    replace(
-                        row_of(identity, present, self.runner.clock.now()),
-                        installed=installed_state(view.situation.disk.get(identity), present),
-                        served=None if look is None else look.why or "yes",
-                        delivered=_delivered(config.wanted.get(identity), present, view.tools.state_file),
-                        to_do=undone.get(identity) or (f"{step.action}: {step.reason}" if step else None),
-                    )
-                )
-            show_certificates(rows, as_json=self._flags.json)
-            sys.stderr.write(f"{ran}\n" * bool(notes.ran_at))
-            return UNREACHABLE if isinstance(server, Unknown) else INCOMPLETE if undone else OK
+        return await show_status(self.runner, names)
 
     async def list(self, names: Names) -> int:
         """Show what the server has for this token."""
@@ -147,6 +123,8 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
                             renewed, wrong = await try_renewal(self.runner, identity)
                             problems += wrong
                     tell(identity, "renewed", {"expires": renewed.expires, "serial": renewed.serial})
+                    if identity in known and (identity in record or identity in config.wanted):
+                        print(_NOT_INSTALLED_YET.format(identity), file=sys.stderr)
         print(*problems, sep="\n", end="\n" if problems else "", file=sys.stderr)
         return INCOMPLETE if problems else OK
 
@@ -284,16 +262,6 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         return self.runner.flags
 
 
-def _delivered(wanted: WantedCertificate | None, present: Certificate | None, known: StateFile) -> str | None:
-    """Return what the agent knows of a certificate's destinations; None if it has none."""
-    if wanted is None or not wanted.destinations:
-        return None
-    found = {name: known.notes.handover(name, wanted.identity) for name in wanted.destinations}
-    if present is not None:
-        found = {name: one.of(present.fingerprint) for name, one in found.items()}
-    return "; ".join(f"{name}: {one.in_words}" for name, one in found.items() if one.stage is not Stage.SERVED) or "yes"
-
-
 async def _name_others(manager: Manager, certificate: Certificate) -> None:
     """Print which other hosts are about to lose a certificate."""
     if others := await listed_elsewhere(manager, certificate):
@@ -342,83 +310,7 @@ async def try_renewal(runner: Runner, identity: str) -> tuple[Certificate, Seque
         raise NotRenewed(f"{'; '.join(result.problems) or waits}. The imported certificate stays installed")
 
 
-_WIDE = 1000  # columns without a terminal, so that nothing is cut off or wrapped
-_NONE = "none: `status` shows what the configuration lists below 'certificate', `list` what the token may read"
-_SOON, _VERY_SOON = 14, 3  # days left
-_DAY = 86400.0
-_COLOURS = {
-    StepKind.KEEP: "dim",
-    StepKind.CREATE: "green",
-    StepKind.DELETE: "red",
-    StepKind.REMOVE: "red",
-    StepKind.SCHEDULE: "yellow",
-}
-
-
 Tell = Callable[[str, str, Mapping[str, str]], None]  # takes a certificate, what was done to it, and facts about that
-
-
-class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One certificate, as `status` and `list` show it; None means unknown or not applicable."""
-
-    certificate: str
-    names: Sequence[str] = ()
-    days_left: int | None = None
-    next_renewal: str | None = None
-    installed: str | None = None
-    served: str | None = None
-    delivered: str | None = None  # to all destinations
-    to_do: str | None = None
-
-
-def row_of(identity: str, present: Certificate | None, now: datetime) -> StatusRow:
-    """Return a row with what the server knows about a certificate."""
-    if present is None:
-        return StatusRow(certificate=identity)
-    names = [present.domain, *(one.strip() for one in present.san.split(",") if one.strip())]
-    left: int | None = None
-    with suppress(ValueError):
-        left = int((parse_time(present.expires) - now).total_seconds() // _DAY)
-    renewal = present.renewal_date.split(" ")[0] or None
-    return StatusRow(certificate=identity, names=names, days_left=left, next_renewal=renewal)
-
-
-def installed_state(disk: OnDisk | None, present: Certificate | None) -> str:
-    """Return the state of a certificate's files in a word or two."""
-    if disk is None or disk.certificate is FileState.MISSING:
-        return "no"
-    if FileState.UNREADABLE in {disk.certificate, disk.key}:
-        return "unreadable"
-    if disk.key is FileState.MISSING:
-        return "without key"
-    if not disk.key_fits:
-        return "wrong key"
-    if present is not None and disk.fingerprint != present.fingerprint:
-        return "outdated"
-    return "yes"
-
-
-def show_certificates(rows: Sequence[StatusRow], *, as_json: bool) -> None:
-    """Print a table of certificates; columns without any values are left out."""
-    found = [msgspec.structs.asdict(row) for row in rows]
-    columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in found)]
-    show(found, columns, as_json=as_json)
-
-
-def show(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
-    """Print rows: a table with these columns, or all that they have as JSON."""
-    if as_json or not rows:
-        print(json.dumps(rows, indent=2) if as_json else _NONE, file=sys.stdout if as_json else sys.stderr)
-        return
-    console = _console()
-    table = Table(box=box.SIMPLE_HEAD if console.is_terminal else None, pad_edge=False, header_style="bold")
-    for name in columns:
-        table.add_column(name.replace("_", " ").upper(), justify="right" if name == "days_left" else "left")
-    for row in rows:
-        cells = [_cell(name, row[name]) for name in columns]
-        plain = [Text(cell.plain.replace("\n", ",")) for cell in cells]
-        table.add_row(*(cells if console.is_terminal else plain))
-    console.print(table)
 
 
 @contextmanager
@@ -442,22 +334,3 @@ def results(*, as_json: bool) -> Iterator[Tell]:
     finally:
         if as_json:
             print(json.dumps(done, indent=2))
-
-
-def _cell(name: str, value: Any) -> Text:
-    if value is None:
-        return Text("-", "dim")
-    if name == "action":
-        return Text(value, _COLOURS.get(value, "cyan"))
-    if name == "names":
-        return Text("\n".join(value) if value else "-")
-    if name == "days_left":
-        return Text(str(value), "bold red" if value < _VERY_SOON else "yellow" if value < _SOON else "green")
-    if name in {"installed", "served", "delivered"}:
-        return Text(value, "green" if value == "yes" else "yellow")
-    return Text(str(value))
-
-
-def _console() -> Console:
-    console = Console(highlight=False)
-    return console if console.is_terminal else Console(highlight=False, width=_WIDE)

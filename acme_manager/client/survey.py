@@ -14,13 +14,14 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.client.checks.probe import parse_check, probe
-from acme_manager.client.checks.services import HostServices
 from acme_manager.client.checks.settings import place_of
+from acme_manager.client.checks.verifier import CHECK_TIMEOUT_SECONDS, Verifier
 from acme_manager.client.config.load import Loaded, kept_by_containers, load_client
 from acme_manager.client.files.certificate_files import observe
 from acme_manager.client.files.layout import paths_of
 from acme_manager.client.flags import ClientFlags
 from acme_manager.client.hooks import why_unfit
+from acme_manager.client.optional import OptionalTask, isolated
 from acme_manager.client.planning import (
     Neighbour,
     NeighbourState,
@@ -58,7 +59,7 @@ def survey(
     )
 
 
-async def with_answers(situation: Situation, tools: Tools, services: HostServices) -> Situation:
+async def with_answers(situation: Situation, tools: Tools, verifier: Verifier) -> Situation:
     """Return the situation with what speaks against steps of the draft: a request or a search for each is enough."""
     elsewhere, unfit, steps = dict[str, Mapping[str, str] | Unknown](), dict[str, str](), draft(situation)
     for step in steps:
@@ -72,13 +73,17 @@ async def with_answers(situation: Situation, tools: Tools, services: HostService
             unfit[step.identity] = await why_unfit(installed, situation.record[step.identity], tools)
     going = [step.identity for step in steps if step.action in {StepKind.DELETE, StepKind.REMOVE}]
     common = situation.config.common
-    used = dict(await services.users(common, going))
+    used = dict(await verifier.users(common, going))
     for one in going if common.certificate_dir else ():
         if settings := await trio.to_thread.run_sync(place_of, paths_of(common, one).every()):
-            used[one] = settings
-    used = {one: f"{who} has its files: take them out there" for one, who in used.items()}
-    remedy = "shows it: give that another one, or remove it from 'destinations'"
-    used |= {one: f"{name} {remedy}" for one in going if (name := await _destination_with(one, tools))}
+            used[one] = f"{settings} has its files: take them out there"
+    for identity in going:
+        with isolated(OptionalTask.VERIFICATION, tools.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+            destination = await _destination_with(identity, tools)
+            if destination:
+                used[identity] = f"{destination} shows it: give that another one, or remove it from 'destinations'"
+        if outcome.failure:
+            used[identity] = f"a destination may still use it, as {outcome.failure}"
     return replace(situation, elsewhere=elsewhere, unfit=unfit, in_use=used)
 
 
@@ -90,7 +95,7 @@ async def _destination_with(identity: str, tools: Tools) -> str:
             with suppress(OSError, ValueError):
                 installed = await trio.to_thread.run_sync(paths_of(common, identity).certificate.read_text)
                 name = notes.certificates[identity].domain
-                if (await probe(parse_check(one.check), installed, name=name, patience=0)).ok:
+                if (await probe(parse_check(one.check), installed, name=name, patience=0, now=tools.server_time)).ok:
                     return one.name
     return ""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 import msgspec
 
 from acme_manager.client.config.model import ClientConfig
@@ -26,6 +28,11 @@ class Tools(msgspec.Struct, frozen=True):
     def now(self) -> float:
         """The time in Unix seconds."""
         return self.clock.now().timestamp()
+
+    @property
+    def server_time(self) -> datetime:
+        """The time by the server's clock if a server has answered, since the clock of this host may be wrong."""
+        return self.manager.date or self.clock.now()
 
     def files(self, identity: str) -> CertificateFiles:
         """Return a certificate's files on this host."""

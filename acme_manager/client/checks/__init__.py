@@ -1,5 +1,5 @@
-"""Checks that services show the installed certificate.
+"""Deployment verification and discovery: which certificate clients get for each name that this host manages.
 
-Begin with `services.py`, which a run calls: `probe.py` asks a service, and `listeners.py` knows which
-there are on this host.
+Begin with `verifier.py`, which a run calls. `probe.py` connects to one server, `services.py` probes the services that
+`listeners.py` finds on this host, and `installed.py` applies the rule in `domain/verification.py` to their answers.
 """

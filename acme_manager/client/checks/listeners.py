@@ -29,10 +29,17 @@ _log = structlog.get_logger(__name__)
 _PROC = Path("/proc")
 _LISTENS = "0A"
 _ANY = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 services count and ban who comes from elsewhere
-_CONTAINER = re.compile(r"(?:docker|libpod|crio|cri-containerd)[-/]([0-9a-f]{12})[0-9a-f]{52}")
+_IPV6_LOOPBACK = "1".zfill(32)  # as /proc/net/if_inet6 writes ::1
+# A container's cgroup is named after its runtime, or is directly below its pod (the kubelet's cgroupfs driver).
+_CONTAINER = re.compile(
+    r"(?:(?:docker|libpod|libpod-payload|crio|cri-containerd)[-/]|/pod[0-9a-f-]{32,36}/)([0-9a-f]{12})[0-9a-f]{52}"
+)
 _UNIT = re.compile(r"^\d+:[^:]*:/(?!user\.slice).*?([^/\n]+)\.service\b", re.MULTILINE)
-# They pass connections on to containers, which are seen by themselves.
-_PASSES_ON = frozenset({"docker-proxy", "rootlessport", "slirp4netns", "pasta", "kube-proxy"})
+# These programs only forward connections to containers, whose services are probed directly.
+_PASSES_ON = frozenset(
+    {"docker-proxy", "rootlesskit", "kube-proxy"}
+    | {"conmon", "rootlessport", "slirp4netns", "pasta", "pasta.avx2", "passt", "passt.avx2"}  # Podman
+)
 _SYSTEMD = 1
 
 
@@ -79,7 +86,7 @@ def listeners() -> list[Listener]:
             listener = Listener(
                 service=service,
                 program=program,
-                address=_ANY.get(address, address),
+                address=_address_to_probe(address, process),
                 port=port,
                 processes=frozenset((pid, _began(pid)) for pid in holders),
                 network=None if namespace == own else process / "ns/net",
@@ -90,12 +97,34 @@ def listeners() -> list[Listener]:
     return list(found.values())
 
 
+def _address_to_probe(address: str, process: Path) -> str:
+    """Return the address at which a socket is reached. With IPv6 disabled, a socket at `::` still serves IPv4."""
+    if address == "::":
+        with suppress(OSError):
+            if _IPV6_LOOPBACK not in (process / "net/if_inet6").read_text():
+                return "127.0.0.1"
+    return _ANY.get(address, address)
+
+
+def _is_confined(own_network: Path) -> bool:
+    """Return True if the agent runs in a network namespace other than the host's."""
+    try:
+        return (_PROC / str(_SYSTEMD) / "ns/net").readlink() != own_network
+    except OSError:
+        return False
+
+
 def _processes() -> Iterator[int]:
     return (int(name) for name in os.listdir(_PROC) if name.isdigit())  # noqa: PTH208 much faster
 
 
 def _namespaces(own: Path) -> Mapping[Path, Path]:
-    """Return a process for our network, and for each that a container has of its own."""
+    """Return a process for our network, and for each that a container has of its own.
+
+    An agent that was confined to a network namespace stays in that namespace.
+    """
+    if _is_confined(own):
+        return {own: _PROC / "self"}
     found: dict[Path, Path | None] = {own: _PROC / "self"}
     for pid in _processes():
         with suppress(OSError):
@@ -178,7 +207,9 @@ class Readers:
     """Tells who opens files of certificates. `heard` gets the service, empty if unknown, and the certificate."""
 
     def __init__(self, heard: Callable[[Service, str], None]) -> None:
-        self._heard, self._files = heard, dict[Path, tuple[str, int]]()
+        self._heard = heard
+        # By device and inode, since a container opens the same file under another path.
+        self._identities: dict[tuple[int, int], str] = {}
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._events = -1
 
@@ -208,11 +239,9 @@ class Readers:
             return
         for file in files:
             with suppress(OSError):
-                real = file.resolve(strict=True)
-                if self._files.get(real) != (this := (identity, real.stat().st_ino)):
-                    self._files[real] = this
-                    mask = ctypes.c_uint64(_OPEN)
-                    self._libc.fanotify_mark(self._events, _ADD, mask, _THIS_FOLDER, os.fsencode(real))
+                status = file.stat()
+                self._identities[status.st_dev, status.st_ino] = identity
+                self._libc.fanotify_mark(self._events, _ADD, ctypes.c_uint64(_OPEN), _THIS_FOLDER, os.fsencode(file))
 
     def _read(self) -> Iterator[tuple[Service, str]]:
         try:
@@ -225,10 +254,10 @@ class Readers:
             if file < 0:
                 continue  # there were too many to remember
             try:
-                path = Path(f"/proc/self/fd/{file}").readlink()
+                status = os.fstat(file)
             finally:
                 os.close(file)
-            known = self._files.get(path)
-            if process != os.getpid() and known is not None:
+            identity = self._identities.get((status.st_dev, status.st_ino))
+            if process != os.getpid() and identity is not None:
                 # Some read their settings in a process that ends at once.
-                yield service_of(process) or Service(), known[0]
+                yield service_of(process) or Service(), identity

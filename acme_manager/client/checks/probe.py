@@ -6,12 +6,13 @@ A server may have a certificate for each type of key, and chooses by what the cl
 from __future__ import annotations
 
 import ctypes
+import re
 import socket
 import ssl
 import subprocess
 import sys
 from _ssl import ENCODING_DER
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -25,15 +26,26 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.oid import PublicKeyAlgorithmOID as Key
 from msgspec.structs import replace
 
-from acme_manager.client.checks.starttls import PROTOCOLS, NoTls, Unseen, start_tls, take_leave
+from acme_manager.client.checks.starttls import (
+    PROTOCOLS,
+    SINGLE_CERTIFICATE_PROTOCOLS,
+    HandshakeRefused,
+    NoTls,
+    Unseen,
+    start_tls,
+    take_leave,
+)
 from acme_manager.clock import SystemClock
 from acme_manager.connection_errors import reason
 from acme_manager.domain.keys import fingerprint
+from acme_manager.domain.names import as_stored
 from acme_manager.domain.pem_files import ODD_EXTENSIONS
 from acme_manager.domain.request import listed
+from acme_manager.domain.verification import CertificateFacts, NameStatus, covers, judge_name, shares_name
 from acme_manager.errors import InvalidRequest
 from acme_manager.files import MemoryFiles
 from acme_manager.structure import together
@@ -57,34 +69,27 @@ SignatureAlgorithms = {}
 _ALONE = "sends it without its CA's certificate, so many clients refuse it: `bundle: true` puts both into one file"
 
 
-class Leaf(msgspec.Struct, frozen=True):
-    """What tells one certificate from another."""
+class Leaf(CertificateFacts, frozen=True):
+    """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
 
-    fingerprint: bytes
-    serial: str  # lower-case hex without separators
-    names: frozenset[str]  # or its subject if it has none
-    key_type: str  # which of the two that a server can have side by side; empty: neither
-    begins: datetime
-    ends: datetime
     pem: str = ""
     alone: bool = False  # without a certificate of the CA that has signed it; of what is installed: it needs none
+    client_only: bool = False  # its extended key usage excludes servers
 
     @classmethod
     def of(cls, certificate: x509.Certificate) -> Leaf:
-        """Return a certificate's."""
-        try:
-            alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-            names = frozenset(str(one.value).lower() for one in alternatives)
-        except (x509.ExtensionNotFound, ValueError, *ODD_EXTENSIONS):
-            names = frozenset({certificate.subject.rfc4514_string()})
+        """Return the leaf for a parsed certificate."""
         return cls(
             fingerprint=certificate.fingerprint(SHA256()),
             serial=f"{certificate.serial_number:x}",
-            names=names,
+            names=_names_of(certificate),
             key_type=_KINDS.get(certificate.public_key_algorithm_oid, ""),
             begins=certificate.not_valid_before_utc,
             ends=certificate.not_valid_after_utc,
+            issuer=_display_name(certificate.issuer, NameOID.ORGANIZATION_NAME),
+            self_signed=certificate.issuer == certificate.subject,
             pem=certificate.public_bytes(Encoding.PEM).decode(),
+            client_only=_is_client_only(certificate),
         )
 
     @classmethod
@@ -93,14 +98,31 @@ class Leaf(msgspec.Struct, frozen=True):
         leaf, *others = x509.load_pem_x509_certificates(pem.encode())
         return replace(cls.of(leaf), alone=all(one.issuer == one.subject for one in others))
 
-    def stands_in_for(self, other: Leaf) -> bool:
-        """Return whether it is for a name that another one is for, too, be it by a wildcard."""
-        own, theirs = ({f"*.{name.partition('.')[2]}" for name in one.names} | one.names for one in (self, other))
-        return not (self.names.isdisjoint(theirs) and other.names.isdisjoint(own))
-
     def lacks(self, shown: Leaf, place: object) -> str:
         """Return what is wrong if a place shows this installed certificate like that."""
         return f"{place} {_ALONE}" if shown.alone and not self.alone else ""
+
+
+def _names_of(certificate: x509.Certificate) -> frozenset[str]:
+    """Return the subject alternative names. Without any, return the common name, which some clients still accept."""
+    try:
+        alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (x509.ExtensionNotFound, ValueError, *ODD_EXTENSIONS):
+        return frozenset({_display_name(certificate.subject, NameOID.COMMON_NAME).lower()})
+    return frozenset(str(name.value).lower() for name in alternatives)
+
+
+def _display_name(name: x509.Name, preferred: x509.ObjectIdentifier) -> str:
+    attributes = name.get_attributes_for_oid(preferred)
+    return str(attributes[0].value) if attributes else name.rfc4514_string()
+
+
+def _is_client_only(certificate: x509.Certificate) -> bool:
+    try:
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except (x509.ExtensionNotFound, ValueError, *ODD_EXTENSIONS):
+        return False
+    return set(usages) == {ExtendedKeyUsageOID.CLIENT_AUTH}
 
 
 async def shown(connection: trio.SocketStream, server_name: str | None, protocol: str, key_type: str = "") -> Leaf:
@@ -164,7 +186,11 @@ _GREETING = 60.0  # seconds for what comes before: servers may look up who asks,
 _WITHIN_TLS = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}  # ports on which connections begin with TLS
 _NETWORK = 0x40000000  # CLONE_NEWNET, for setns(2)
 _PLAIN = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's words for an answer without TLS
+_NO_TLS = "no TLS"
 _LAST = 10  # when this part of a certificate's life is left, it should have been replaced long ago
+_MAX_NAMES_PER_CHECK = 25
+_WILDCARD_LABELS = ("www", "acme-manager-check")  # a site that often exists, and a name that has no site of its own
+_DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 PAUSE = 1.0  # seconds after the first attempt, then twice as long each time: servers ban who fails too often
 
 
@@ -213,7 +239,8 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
 
     ok: bool  # it is the expected certificate
     unseen: bool = False
-    foreign: bool = False  # it is for none of the names of the expected one
+    foreign: bool = False  # it is someone else's, and no earlier version of the expected certificate
+    status: NameStatus | None = None  # None: no certificate was seen
     why: str = ""
     serial: str = ""  # lower-case hex without separators
     fingerprint: str = ""  # the server's, if it is not the expected one
@@ -225,47 +252,114 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
         return not (self.ok or self.unseen)
 
 
-async def probe(check: ServiceCheck, expected: str, *, name: str, patience: float = RELOAD) -> ProbeResult:
-    """Check that a server presents the leaf `expected` (PEM) to clients that ask for `name`, a domain or IP address.
+class _Expectation(msgspec.Struct, frozen=True, kw_only=True):
+    """What a check expects a server to serve."""
+
+    leaf: Leaf
+    names: Sequence[str]  # to request, in this order
+    required_name: str  # must get the leaf; other names may belong to other servers. Empty: any name will do
+    neighbors: Collection[Leaf]
+    now: datetime
+
+
+def hostnames(names: Iterable[str], taken: Collection[str] = ()) -> list[str]:
+    """Return the host names that clients request for the names of a certificate, without addresses and URIs.
+
+    A wildcard stands for sample names below it, except for names that are `taken` by other certificates.
+    """
+    dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not _is_address(name))
+    exact = [name for name in dns_names if not name.startswith("*")]
+    wildcards = [name for name in dns_names if name.startswith("*")]
+    samples = [wildcard.replace("*", label) for wildcard in wildcards for label in _WILDCARD_LABELS]
+    return list(dict.fromkeys(exact + [sample for sample in samples if sample not in taken]))
+
+
+async def probe(
+    check: ServiceCheck,
+    expected: str,
+    *,
+    name: str,
+    patience: float = RELOAD,
+    neighbors: Collection[Leaf] = (),
+    now: datetime | None = None,
+) -> ProbeResult:
+    """Verify that a server serves the certificate `expected` (PEM), whose main name is `name`.
+
+    The host in `check` must get the certificate if the certificate covers that host; otherwise the main name must. No
+    other name of the certificate may get an outdated or expired certificate. `neighbors` are the certificates that
+    are installed beside it, which may serve some of these names.
 
     After a reload, servers may serve the old certificate for a moment, so the check is retried for up to `patience`
-    seconds. The chain is not verified, but missed: it only matters whether the server presents what was installed.
+    seconds. The chain is not validated, but a missing chain is reported.
     """
-    leaf = Leaf.installed(expected)
-    deadline, pause = trio.current_time() + patience, PAUSE
+    expectation = _expectation_for(check, Leaf.installed(expected), name, neighbors, now or SystemClock().now())
+    deadline = trio.current_time() + patience
+    pause = PAUSE
     while True:
-        served = await _everywhere(check, leaf, name)
-        if not served.wrong or trio.current_time() + pause > deadline:
-            return served
+        result = await _verify_all_addresses(check, expectation)
+        if not result.wrong or trio.current_time() + pause > deadline:
+            return result
         await trio.sleep(pause)
         pause *= 2
 
 
-async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
-    """Return the leaf that a server shows to clients that ask for `name`, for keys of a type if it has one for these.
+def _expectation_for(
+    check: ServiceCheck, leaf: Leaf, main_name: str, neighbors: Collection[Leaf], now: datetime
+) -> _Expectation:
+    neighbors = [neighbor for neighbor in neighbors if neighbor.fingerprint != leaf.fingerprint]
+    taken = {name for neighbor in neighbors for name in neighbor.names}
+    names = hostnames(leaf.names, taken)
+    host = as_stored(check.host)
+    main_name = as_stored(main_name).lower()
+    required_name = ""
+    if covers(leaf.names, host) and hostnames([host]) and (host in leaf.names or host not in taken):
+        required_name = host
+    elif not names or (main_name in leaf.names and not main_name.startswith("*")):
+        required_name = main_name
+    if required_name:
+        names = list(dict.fromkeys([required_name, *names]))
+    limit = 1 if check.protocol in SINGLE_CERTIFICATE_PROTOCOLS else _MAX_NAMES_PER_CHECK
+    return _Expectation(leaf=leaf, names=names[:limit], required_name=required_name, neighbors=neighbors, now=now)
 
-    Raises Unseen, and NoTls with the reason if it shows none.
+
+async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
+    """Return the certificate that a client gets for a name; with `key_type`, a client that accepts only such keys.
+
+    Raises Unseen, and NoTls with the reason if the client gets no certificate.
     """
     try:
-        found = await _ask(check, name, partial(shown, protocol=check.spoken))
-        if key_type in {"", found.key_type} or check.protocol == "mysql":  # has one, and locks out who often gives up
-            return found
-        with suppress(trio.BrokenResourceError):
-            return await _ask(check, name, partial(shown, protocol=check.spoken, key_type=key_type))
-        try:  # it may have it only for newer versions of TLS
-            return await _ask(check, name, partial(shown_by_any_version, key_type=key_type)) or found
-        except (trio.TooSlowError, OSError) as error:
-            raise Unseen(f"it has another certificate, and could not be asked for the {key_type} one") from error
+        if key_type:
+            return await _look_for_key_type(check, name, key_type)
+        return await _ask(check, name, partial(shown, protocol=check.spoken))
     except trio.TooSlowError:
         raise NoTls(f"no answer within {_ATTEMPT:.0f} s") from None
-    except (OSError, ValueError, trio.BrokenResourceError) as error:
+    except trio.BrokenResourceError as error:
+        why = _reason(error)
+        if why == _NO_TLS:
+            raise NoTls(why) from error
+        raise HandshakeRefused(why) from error
+    except (OSError, ValueError) as error:
         raise NoTls(_reason(error)) from error
 
 
-async def _everywhere(check: ServiceCheck, expected: Leaf, name: str) -> ProbeResult:
-    """Look at a place as a visitor does, and then at all its addresses, as others come there.
+async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> Leaf:
+    if check.protocol == "mysql":  # it has one certificate, and blocks hosts whose handshakes fail
+        raise HandshakeRefused(f"MySQL is not asked for an {key_type} certificate")
+    with suppress(trio.BrokenResourceError):
+        return await _ask(check, name, partial(shown, protocol=check.spoken, key_type=key_type))
+    try:  # the server may offer only TLS 1.3
+        leaf = await _ask(check, name, partial(shown_by_any_version, key_type=key_type))
+    except (trio.TooSlowError, OSError) as error:
+        raise Unseen(f"it has another certificate, and could not be asked for the {key_type} one") from error
+    if leaf is None:
+        raise HandshakeRefused(f"the server has no {key_type} certificate")
+    return leaf
 
-    These may have another certificate, which only must be for the name, and not end soon.
+
+async def _verify_all_addresses(check: ServiceCheck, expectation: _Expectation) -> ProbeResult:
+    """Verify a server as a visitor reaches it, and then at each of its addresses.
+
+    Other addresses may serve another certificate, which only must be valid for the name and not expire soon.
     """
     places = [check]
     if check.network is None:
@@ -273,31 +367,89 @@ async def _everywhere(check: ServiceCheck, expected: Leaf, name: str) -> ProbeRe
             found = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
             places = [replace(check, address=str(address[0])) for *_, address in found]
     if len(places) == 1:
-        return await _once(places[0], expected, name)
-    served = await _once(check, expected, name)
-    others = await together(partial(_once, expected=expected, name=name), places) if served.ok else ()
-    soon = SystemClock().now() + (expected.ends - expected.begins) / _LAST
-    bad = (one for one in others if one.wrong and one.not_after and (one.foreign or one.not_after < soon))
-    return next(bad, served)
+        return await _verify_names(places[0], expectation)
+    result = await _verify_names(check, expectation)
+    if not result.ok:
+        return result
+    leaf = expectation.leaf
+    soon = expectation.now + (leaf.ends - leaf.begins) / _LAST
+    for other in await together(partial(_verify_names, expectation=expectation), places):
+        if other.wrong and other.not_after and (other.foreign or other.not_after < soon):
+            return other
+    return result
 
 
-async def _once(check: ServiceCheck, expected: Leaf, name: str) -> ProbeResult:
+async def _verify_names(check: ServiceCheck, expectation: _Expectation) -> ProbeResult:
+    """Request each name from one server. Return the first fault, or else the first success."""
+    successes: list[ProbeResult] = []
+    failures: list[ProbeResult] = []
+    for name in expectation.names:
+        try:
+            served = await _served_for(check, name, expectation)
+        except Unseen as error:
+            return ProbeResult(ok=False, unseen=True, why=f"{check}: can't be seen from here: {error}")
+        except NoTls as error:
+            failures.append(ProbeResult(ok=False, why=f"{check}: {error}"))
+            if name == expectation.required_name or not isinstance(error, HandshakeRefused):
+                return failures[-1]
+            continue
+        result = _result_for(check, name, served, expectation)
+        if result.ok:
+            successes.append(result)
+        elif name == expectation.required_name or _is_left_over(served, result, expectation):
+            return result
+        else:
+            failures.append(result)
+        if successes and check.spoken:  # mail and file servers limit the rate of connections
+            break
+    return (successes or failures)[0]
+
+
+async def _served_for(check: ServiceCheck, name: str, expectation: _Expectation) -> Leaf:
+    """Return the certificate to judge for a name. A server may have one certificate for each key type."""
+    default = await look(check, name)
+    key_type = expectation.leaf.key_type
+    if key_type in {"", default.key_type}:
+        return default
+    if judge_name(name, default, expectation.leaf, expectation.now) is NameStatus.EXPIRED:
+        return default  # most clients get this certificate, whatever else the server has
     try:
-        found = await look(check, name, expected.key_type)
-    except Unseen as error:
-        return ProbeResult(ok=False, unseen=True, why=f"{check}: can't be seen from here: {error}")
-    except NoTls as error:
-        return ProbeResult(ok=False, why=f"{check}: {error}")
-    if found.fingerprint == expected.fingerprint:
-        return ProbeResult(ok=True, why=expected.lacks(found, check), serial=found.serial, not_after=found.ends)
-    foreign = not found.stands_in_for(expected)
-    whose = f", that of {listed(sorted(found.names))}" if foreign else ""
+        return await look(check, name, key_type)
+    except HandshakeRefused:
+        return default
+
+
+def _is_left_over(served: Leaf, result: ProbeResult, expectation: _Expectation) -> bool:
+    """Return True if a certificate is a fault even under a name that this server need not serve."""
+    if any(served.fingerprint == neighbor.fingerprint for neighbor in expectation.neighbors):
+        return False
+    if result.status is NameStatus.OUTDATED:
+        return shares_name(served, expectation.leaf)
+    return result.status is NameStatus.EXPIRED
+
+
+def _result_for(check: ServiceCheck, name: str, served: Leaf, expectation: _Expectation) -> ProbeResult:
+    expected = expectation.leaf
+    status = judge_name(name, served, expected, expectation.now)
+    if served.fingerprint == expected.fingerprint:
+        why = expected.lacks(served, check)
+        return ProbeResult(ok=True, status=status, why=why, serial=served.serial, not_after=served.ends)
+    foreign = not covers(served.names, name)
+    whose = f", that of {listed(sorted(served.names))}" if foreign else ""
+    validity = "expired on" if status is NameStatus.EXPIRED else "valid until"
     why = (
-        f"{check} serves a different certificate{whose}: serial {found.serial}, valid until "
-        f"{found.ends:%Y-%m-%d %H:%M} UTC, instead of serial {expected.serial}"
+        f"{check} serves a different certificate for {name}{whose}: serial {served.serial}, {validity} "
+        f"{served.ends:%Y-%m-%d %H:%M} UTC, instead of serial {expected.serial}"
     )
-    seen, ends = fingerprint(found.pem), found.ends
-    return ProbeResult(ok=False, foreign=foreign, why=why, serial=found.serial, fingerprint=seen, not_after=ends)
+    return ProbeResult(
+        ok=False,
+        foreign=foreign,
+        status=status,
+        why=why,
+        serial=served.serial,
+        fingerprint=fingerprint(served.pem),
+        not_after=served.ends,
+    )
 
 
 async def _ask(check: ServiceCheck, name: str, ask: Callable[[trio.SocketStream, str | None], Awaitable[T]]) -> T:
@@ -341,17 +493,23 @@ def _socket_in(network: Path, host: str) -> socket.socket:
 
 
 def _server_name(name: str) -> str | None:
-    """Return the server name to send: for a wildcard a name below it, for an IP address none (RFC 6066)."""
+    """Return the server name to send. Addresses and URIs are not sent (RFC 6066, 3)."""
+    if _is_address(name) or "://" in name:
+        return None
+    return name.encode("idna").decode() or None
+
+
+def _is_address(name: str) -> bool:
     try:
         ip_address(name)
     except ValueError:
-        return name.replace("*", "www", 1).encode("idna").decode() or None
-    return None
+        return False
+    return True
 
 
 def _reason(error: BaseException) -> str:
     """Return the error from TLS or the system, which Trio hides."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLError):
-        return "no TLS" if cause.reason in _PLAIN else f"TLS handshake failed: {cause.reason or cause}"
+        return _NO_TLS if cause.reason in _PLAIN else f"TLS handshake failed: {cause.reason or cause}"
     return f"no answer: {reason(error) or type(error).__name__}"

@@ -1,227 +1,30 @@
-"""What services show after each run: those that `check` names, and those on this host, which the agent finds itself."""
+"""Finds out, without configuration, which certificate each service of this host serves for each managed name.
+
+`listeners.py` knows where and when a probe is worthwhile. Only a TLS handshake proves what a service serves.
+"""
 
 from __future__ import annotations
 
-import os
+import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from shlex import quote
 
 import attrs
 import msgspec
-import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.client.checks.listeners import Listener, Readers, Service, listeners
-from acme_manager.client.checks.probe import PAUSE, RELOAD, Leaf, ProbeResult, connect, look, parse_check, probe
-from acme_manager.client.checks.settings import OtherFiles
-from acme_manager.client.checks.starttls import NoTls, Unseen
-from acme_manager.client.commands import Command, run_command
-from acme_manager.client.config.model import ClientConfig, CommonSection, WantedCertificate
-from acme_manager.client.files.layout import Paths, paths_of
-from acme_manager.client.metrics import ClientMetrics
+from acme_manager.client.checks.installed import Installed, Match
+from acme_manager.client.checks.listeners import Listener, Service, listeners
+from acme_manager.client.checks.probe import Leaf, connect, look
+from acme_manager.client.checks.starttls import SINGLE_CERTIFICATE_PROTOCOLS, HandshakeRefused, NoTls, Unseen
 from acme_manager.client.server.report import this_host
-from acme_manager.domain import report as told
-from acme_manager.domain.request import listed
+from acme_manager.domain.report import LONGEST_NAMES, MOST_FOREIGN, Foreign
 from acme_manager.domain.times import rfc3339
+from acme_manager.domain.verification import NameStatus, covers, shares_name
 from acme_manager.structure import in_folder, together
-
-_log = structlog.get_logger(__name__)
-_PATIENCE = 10.0  # seconds for one look, and for systemctl to answer
-_RELOAD = "systemctl reload"
-_IN_VAIN = "; if that changes nothing, see its log, and have it use the files in certificate_dir"
-_LONGEST = 30.0  # seconds for a look at all services
-
-
-async def look_at_services(
-    config: ClientConfig, changed: Collection[str], metrics: ClientMetrics
-) -> dict[str, ProbeResult]:
-    """Run the configured checks of all installed certificates, and return the results by identity.
-
-    `changed` has the identities whose files have just changed: their services may need a moment.
-    """
-
-    async def one(wanted: WantedCertificate) -> None:
-        try:
-            expected = await trio.to_thread.run_sync(_read, paths_of(config.common, wanted.identity))
-            patience = RELOAD if wanted.identity in changed else 0.0
-            look = partial(probe, expected=expected, name=wanted.domain, patience=patience)
-            served = worst(await together(look, [parse_check(place) for place in wanted.check.split()]))
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError) as error:
-            served = ProbeResult(ok=False, why=f"the installed certificate can't be read: {error}")
-        if not served.ok:
-            what = "not served" if served.wrong else "can't see what is served"
-            _log.warning(what, certificate=wanted.identity, check=wanted.check, err=served.why, told="not_served")
-        metrics.served.tell(wanted.issuer, wanted.name, wanted.domain, unseen=served.unseen, ok=served.ok)
-        found[wanted.identity] = served
-
-    found: dict[str, ProbeResult] = {}
-    if config.common.certificate_dir is not None:
-        await together(one, [wanted for wanted in config.certificates if wanted.check], at_once=8)
-    return found
-
-
-def worst(results: Iterable[ProbeResult]) -> ProbeResult:
-    """Return what is wrong at one of several places, else what was seen at one."""
-    return max(results, key=lambda one: (one.wrong, one.ok, bool(one.why)))
-
-
-def _read(paths: Paths) -> str:
-    """Return an installed certificate with its chain. Raises OSError."""
-    return paths.certificate.read_text() + (paths.chain.read_text() if paths.chain.exists() else "")
-
-
-def with_found(checked: Mapping[str, ProbeResult], found: Mapping[str, ProbeResult]) -> dict[str, ProbeResult]:
-    """Return the results of checks together with what was `found` at the services of this host, by identity."""
-    both = {identity: worst([checked[identity], found[identity]]) for identity in checked.keys() & found.keys()}
-    return {**checked, **found, **both}
-
-
-class HostServices:
-    """The services of this host, found without any configuration."""
-
-    def __init__(self) -> None:
-        self.sights, self._read = Sights(), set[str]()
-        self._reloaded = set[tuple[str, Leaf]]()  # what was done, and for which version
-        self._counted = set[str]()  # certificates with a metric
-        self._others = OtherFiles()
-        self._in_others: Mapping[str, Leaf] = {}
-        self._readers = Readers(self._heard)
-        self._wake: Callable[[], None] = lambda: None
-
-    async def listen(self, wake: Callable[[], None]) -> None:
-        """Until cancelled, `wake` the agent when a service that showed an old certificate has read the new one."""
-        self._wake = wake
-        await self._readers.run()
-
-    def _heard(self, service: Service, identity: str) -> None:
-        if self.sights.note_reading(service, identity):
-            self._read.add(identity)
-            self._wake()
-
-    def count(
-        self, found: Mapping[str, ProbeResult], wanted: Iterable[WantedCertificate], metrics: ClientMetrics
-    ) -> None:
-        """Set the metrics of certificates without a `check` that a service has shown, now or before."""
-        self._counted |= found.keys()
-        for one in wanted:
-            if not one.check and one.identity in self._counted:
-                seen = found.get(one.identity)
-                metrics.served.tell(one.issuer, one.name, one.domain, unseen=not seen, ok=bool(seen and seen.ok))
-
-    async def look(
-        self, common: CommonSection, identities: Collection[str], changed: Collection[str]
-    ) -> Mapping[str, ProbeResult]:
-        """Return what they show of the installed certificates, by identity.
-
-        There is no result for those that no service shows: other hosts may, or clients use them. Services of those that
-        have just `changed` may need a moment.
-        """
-        if not common.look:
-            return {}
-        installed = await self._installed(common, identities)
-        expected, self._read = {*changed, *self._read}, set()
-        shown = await self._wait(installed, expected)
-        if common.reload and common.cmd_enabled and (late := await self._reload(common, installed, shown)):
-            shown = await self._wait(installed, late)
-        return {identity: await _told(places) for identity, places in shown.items()}
-
-    async def users(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, str]:
-        """Return a service that shows each certificate now, by identity: wherever its settings are, it needs them."""
-        if not (common.look and common.certificate_dir and identities):
-            return {}
-        installed = await self._installed(common, identities)
-        shown = await Sights(self.sights.readings).look(installed)  # what it has shown before may have changed
-        return {identity: str(places[0].listener) for identity, places in shown.items()}
-
-    async def _wait(self, installed: Installed, expected: Collection[str]) -> Mapping[str, Sequence[Sight]]:
-        """Look until the installed version of those that are `expected` is shown, for as long as a reload may take."""
-        shown: Mapping[str, Sequence[Sight]] = {}
-        until, pause = trio.current_time() + RELOAD, PAUSE
-        while True:
-            with trio.move_on_after(_LONGEST) as looking:
-                shown = await self.sights.look(installed, expected)
-            if looking.cancelled_caught:  # services may go on with what is to be revoked
-                self.sights.old |= installed.leaves.keys()
-            late = any(not one.current for identity in expected for one in shown.get(identity, ()))
-            if not late or trio.current_time() + pause > until:
-                return shown
-            await trio.sleep(pause)
-            pause *= 2
-
-    async def _reload(
-        self, common: CommonSection, installed: Installed, shown: Mapping[str, Sequence[Sight]]
-    ) -> Collection[str]:
-        """Reload each unit once for each version that it does not show yet; return these certificates."""
-        due: dict[str, list[str]] = {}
-        for identity, places in shown.items():
-            for one in places:
-                remedy = "" if one.current or one.why else await _remedy(one)
-                if remedy.startswith(_RELOAD) and (remedy, installed.leaves[identity]) not in self._reloaded:
-                    self._reloaded.add((remedy, installed.leaves[identity]))
-                    due.setdefault(remedy, []).append(identity)
-        for text, late in due.items():
-            if why := await run_command(Command(text=text, timeout=common.post_cmd_timeout), late, os.environ):
-                self._reloaded -= {(text, installed.leaves[one]) for one in late}  # the next run tries again
-                _log.warning("service not reloaded, though it shows an old certificate", err=why, told="old_served")
-            else:
-                _log.info("service reloaded, since it showed an old certificate", command=text, certificates=late)
-        return {identity for late in due.values() for identity in late}
-
-    async def _installed(self, common: CommonSection, identities: Collection[str]) -> Installed:
-        leaves = await trio.to_thread.run_sync(self._leaves, common, identities)
-        with suppress(OSError):  # some may be on a network drive that is away
-            self._in_others = await in_folder(OtherFiles, self._others.read, common.certificate_dir)
-        return Installed(leaves, self._in_others)
-
-    def _leaves(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, Leaf]:
-        leaves = dict[str, Leaf]()
-        for identity in identities:
-            paths = paths_of(common, identity)
-            with suppress(OSError, ValueError):
-                leaves[identity] = Leaf.installed(_read(paths))
-                self._readers.watch(identity, paths.every())
-        return leaves
-
-
-async def _told(places: Sequence[Sight]) -> ProbeResult:
-    """Return what is to be said about the services that show a certificate: who shows an old one, and what helps."""
-    old = {str(one.listener): one for one in places if not one.current}
-    first = next(iter(old.values()), places[0])
-    shown = first.leaf
-    assert shown is not None
-    why = [
-        one.why
-        or f"{name} still shows the old one, valid until {one.leaf.ends:%Y-%m-%d %H:%M} UTC: {await _remedy(one)}"
-        + _IN_VAIN
-        for name, one in old.items()
-        if one.leaf is not None
-    ] or [one.why for one in places if one.why]
-    other = first.before is not None
-    return ProbeResult(ok=not old, foreign=other, why="; ".join(why), serial=shown.serial, not_after=shown.ends)
-
-
-async def _remedy(place: Sight) -> str:
-    """Return what makes a service read its files again."""
-    listener, unit, container = place.listener, place.listener.service.unit, place.listener.service.container
-    if container:
-        return f"restart container {container}; a reload is enough if it has mounted the folder, not the file"
-    if not unit:
-        return f"reload or restart {listener.program}"
-    answer = b""
-    with trio.move_on_after(_PATIENCE), suppress(OSError):
-        command = ["systemctl", "show", "--property=CanReload", "--value", f"{unit}.service"]
-        answer = (await trio.run_process(command, capture_stdout=True, check=False)).stdout
-    return f"{_RELOAD if answer.strip() == b'yes' else 'systemctl restart'} {quote(unit)}"
-
-
-# Which services on this host show which certificates, found out without any configuration. listeners.py says where and
-# when it is worth while to look; what a service shows in a handshake is the only proof.
 
 _STARTTLS = {
     21: "ftp",
@@ -236,155 +39,168 @@ _STARTTLS = {
 }
 _TLS = frozenset({465, 636, 853, 990, 993, 995, 5061, 5223, 5671, 6380, 6514, 6697, 8883})
 _WEB = 443  # and with a digit or two before it: where a service has many certificates, each for other names
-_NAMELESS = frozenset({"ldap", "mysql", "postgres"})  # have one certificate, whatever name a client gives
 # Their services print what they get, or take a handshake for an attack.
 _NEVER = frozenset(
     {22, 23, 53, 80, 111, 139, 445, 515, 631, 873, 1883, 2049, 6000, 6379, 8080, *range(9100, 9108), 11211}
 )
 _GREETINGS = {b"220": "smtp", b"* OK": "imap", b"+OK": "pop3"}
 _LISTEN = 1.0  # seconds that a service gets to greet us: who greets doesn't begin with TLS
-_SLOW = 3.0
-_AT_ONCE = 4
-_FEW = 10  # certificates whose names every service is asked for, as mail servers can have several, too
-_MOST = 200  # looks at one place in a run: the others are for the next one
-_SOON = 6  # looks in a row, one in each run, at what is not as it should be, if nothing has changed; then after an hour
+_NO_NAME = ""  # a handshake without a server name
+_PROBE_TIMEOUT_SECONDS = 10.0
+_SLOW_PROBE_SECONDS = 3.0  # after such a probe, the other names of that port wait for the next run
+_MAX_CONCURRENCY = 4
+_MAX_PROBES_PER_PORT = 200  # in one run; the next run continues
+_MAX_NAMES_PER_OTHER_PORT = 10  # mail servers and the like limit the rate of connections
+_MAX_READERS = 200
+_QUICK_RETRIES = 6  # runs in a row that repeat a probe with an unchanged bad result; after that, once an hour
+_PROBES_PER_LIFETIME = 10  # at least, for an unmanaged certificate
 _HOUR = 3600.0
 _DAY = 86400.0
-_LOOKS = 10  # at least, in the life of a certificate that is not ours
+
+Port = tuple[Service, int]
 
 
-class Installed:
-    """The certificates that are installed on this host, by identity, and `others`, not ours, by their files."""
-
-    def __init__(self, leaves: Mapping[str, Leaf], others: Mapping[str, Leaf]) -> None:
-        ours = {leaf.fingerprint for leaf in leaves.values()}  # some were imported
-        self.others = {file: leaf for file, leaf in others.items() if leaf.fingerprint not in ours}
-        self.leaves, self.few = {**leaves, **self.others}, len(leaves) <= _FEW
-        self._alike: dict[object, list[str]] = defaultdict(list)
-        for identity, leaf in self.leaves.items():
-            self._alike[leaf.names, leaf.key_type].append(identity)
-
-    def match(self, shown: Leaf | None) -> tuple[str, bool]:
-        """Return which of them a service shows, and whether that is the installed version or an earlier one."""
-        alike = [] if shown is None else self._alike.get((shown.names, shown.key_type), [])
-        for identity in alike:
-            if shown and shown.fingerprint == self.leaves[identity].fingerprint:
-                return identity, True
-        return next((one for one in alike if shown and shown.begins < self.leaves[one].begins), ""), False
-
-
-class Sight(msgspec.Struct, frozen=True):
-    """What a place has shown; if there is no `leaf`, `why` says why none can be seen, else what that lacks."""
+class Sight(msgspec.Struct, frozen=True, kw_only=True):
+    """The certificate that a service serves for a managed name."""
 
     listener: Listener
-    leaf: Leaf | None = None
-    why: str = ""
-    current: bool = False  # it is the installed version
-    before: Leaf | None = None  # what those who ask the same got earlier, if this is for none of its names
+    name: str
+    leaf: Leaf
+    status: NameStatus
+    current: bool = False  # it is the installed certificate, even if that has expired
+    conclusive: bool = True  # False: the service may use it on purpose, if another service has the installed one
+
+    @property
+    def needs_reload(self) -> bool:
+        """Whether the service still serves a predecessor of the installed certificate."""
+        return not self.current and self.status is not NameStatus.FOREIGN
 
 
-class _Answer(msgspec.Struct, frozen=True):
-    sight: Sight
-    at: float
-    occasion: tuple[object, Leaf | None]  # if that changes, it is worth while to ask again
-    looks: int = 1  # in a row that have shown the same
+class _Answer(msgspec.Struct, frozen=True, kw_only=True):
+    """What a port answered for one name."""
 
-
-def _after(before: _Answer | None, now: _Answer) -> _Answer:
-    """Return an answer with what follows from the one before it."""
-    earlier = before and (before.sight.before or before.sight.leaf)
-    if earlier and not (now.sight.leaf and now.sight.leaf.stands_in_for(earlier)):
-        now = replace(now, sight=replace(now.sight, before=earlier))
-    return replace(now, looks=before.looks + 1) if before and before.sight == now.sight else now
-
-
-Place = tuple[Service, int]  # a port of a service
+    listener: Listener
+    leaves: tuple[Leaf, ...] = ()  # the default certificate, then those of other key types
+    may_need_name: bool = False  # the handshake was refused
+    at: float = 0.0
+    service_state: object = None  # changes when the service may have read its files again
+    versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
+    repeats: int = 1  # probes in a row with this answer
+    lost: Leaf | None = None  # the last certificate that was valid for the name, if the name now gets another site's
 
 
 @attrs.define(eq=False)
 class Sights:
-    """Looks at the services of this host as seldom as possible, and remembers what they have shown."""
+    """Probes the services of this host as seldom as possible, and remembers their answers."""
 
     readings: dict[Service, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # how often, by identity
-    _answers: dict[Place, dict[str, _Answer]] = attrs.field(factory=lambda: defaultdict(dict))  # by whose name we gave
-    _protocols: dict[Place, tuple[object, str | None]] = attrs.field(factory=dict)
-    foreign: list[told.Foreign] = attrs.field(factory=list)  # certificates that are not installed by us
+    _answers: dict[Port, dict[str, _Answer]] = attrs.field(factory=lambda: defaultdict(dict))  # by requested name
+    _protocols: dict[Port, tuple[object, str | None]] = attrs.field(factory=dict)
+    foreign: list[Foreign] = attrs.field(factory=list)  # certificates that are not installed by us
     found: list[dict[str, str]] = attrs.field(factory=list)  # these and those in files, as `POST /findings` has them
-    old: frozenset[str] = frozenset()  # the certificates of which a service showed an earlier version, or may do so
+    old: frozenset[str] = frozenset()  # the certificates of which a service serves a predecessor
 
     def note_reading(self, service: Service, identity: str) -> bool:
         """Note that a service has opened a certificate; return whether that is a reason to look soon."""
         self.readings[service][identity] += 1
         return identity in self.old
 
-    async def look(self, installed: Installed, expected: Collection[str] = ()) -> Mapping[str, Sequence[Sight]]:
-        """Return where each installed certificate is shown, in the installed version or an earlier one.
+    async def look(
+        self, installed: Installed, expected: Collection[str] = (), verified: Collection[str] = ()
+    ) -> Mapping[str, Sequence[Sight]]:
+        """Return what services serve for the names of each installed certificate, by identity.
 
-        The installed version of those that are `expected` may appear at any moment.
+        Certificates that are `expected` have just changed, and may appear at any moment. Certificates that are
+        `verified` have passed their `check`.
         """
-        found = await trio.to_thread.run_sync(listeners)
-        for place in self._answers.keys() - {(one.service, one.port) for one in found}:
-            del self._answers[place]
-        if len(self.readings) > _MOST:  # each login that reads a certificate is a service of its own
-            for gone in self.readings.keys() - {one.service for one in found}:
-                del self.readings[gone]
-        await together(partial(self._look_at, installed, expected), found, at_once=_AT_ONCE)
-        shown: dict[str, list[Sight]] = defaultdict(list)
-        self.foreign, self.found, unseen = [], [], dict(installed.others)
-        sights = [answer.sight for answers in self._answers.values() for answer in answers.values()]
-        for one in sights:
-            identity, current = installed.match(one.leaf)
-            if identity and identity not in installed.others:
-                why = installed.leaves[identity].lacks(one.leaf, one.listener) if current and one.leaf else ""
-                shown[identity].append(replace(one, current=current, why=why, before=None))
-            elif one.leaf is not None:
-                foreign = told.Foreign(
-                    names=", ".join(sorted(one.leaf.names))[: told.LONGEST_NAMES],
-                    serial=one.leaf.serial,
-                    not_after=rfc3339(one.leaf.ends),
-                    service=f"{one.listener}, port {one.listener.port}",
-                )
-                if foreign not in self.foreign and len(self.foreign) < told.MOST_FOREIGN:
-                    self.foreign.append(foreign)
-                    self.found.append(_found(one.leaf, identity, one.listener))
-                unseen.pop(identity, None)
-        self.found += [_found(leaf, file) for file, leaf in unseen.items()][: told.MOST_FOREIGN]
-        self.old = frozenset(identity for identity, places in shown.items() if not all(one.current for one in places))
-        for one in sights:
-            identity, _ = installed.match(one.before)
-            if one.leaf and identity and identity not in installed.others:
-                why = f"{one.listener} shows that of {listed(sorted(one.leaf.names))} under this name"
-                shown.setdefault(identity, [replace(one, why=why)])  # unless another service has it
-        return shown
+        listening = await in_folder("/proc", listeners, patience=math.inf)
+        for port in self._answers.keys() - {(listener.service, listener.port) for listener in listening}:
+            del self._answers[port]
+        if len(self.readings) > _MAX_READERS:  # each login that reads a certificate is a service of its own
+            for service in self.readings.keys() - {listener.service for listener in listening}:
+                del self.readings[service]
+        await together(partial(self._probe_port, installed, expected), listening, at_once=_MAX_CONCURRENCY)
+        sights = self._judge(installed, verified)
+        self.old = frozenset(identity for identity in sights if any(sight.needs_reload for sight in sights[identity]))
+        self._list_unmanaged(installed, sights)
+        return sights
 
-    async def _look_at(self, installed: Installed, expected: Collection[str], listener: Listener) -> None:
+    def _judge(self, installed: Installed, verified: Collection[str]) -> Mapping[str, Sequence[Sight]]:
+        candidates: dict[str, list[Sight]] = defaultdict(list)
+        for answers in self._answers.values():
+            answered = {name for name, answer in answers.items() if answer.leaves}
+            for name, answer in answers.items():
+                for identity, sight in _sights_in(answer, name, installed, answered):
+                    candidates[identity].append(sight)
+        sights: dict[str, list[Sight]] = {}
+        for identity, found in candidates.items():
+            deployed = identity in verified or any(sight.current for sight in found)
+            relevant = [sight for sight in found if sight.conclusive or not deployed]
+            if relevant:
+                sights[identity] = relevant
+        for answers in self._answers.values():
+            for name, answer in answers.items():
+                _add_lost_name(sights, answer, name, installed)
+        return sights
+
+    def _list_unmanaged(self, installed: Installed, sights: Mapping[str, Sequence[Sight]]) -> None:
+        """Fill `foreign` and `found` with the certificates that are neither installed nor a predecessor."""
+        predecessors = {sight.leaf.fingerprint for found in sights.values() for sight in found if sight.needs_reload}
+        served = [
+            (answer.listener, leaf)
+            for answers in self._answers.values()
+            for answer in answers.values()
+            for leaf in answer.leaves
+            if leaf.fingerprint not in predecessors and not installed.has(leaf)
+        ]
+        self.foreign = []
+        self.found = []
+        only_in_files = dict(installed.others)
+        for listener, leaf in served:
+            file = installed.file_of(leaf)
+            only_in_files.pop(file, None)
+            foreign = Foreign(
+                names=", ".join(sorted(leaf.names))[:LONGEST_NAMES],
+                serial=leaf.serial,
+                not_after=rfc3339(leaf.ends),
+                service=f"{listener}, port {listener.port}",
+            )
+            if len(self.foreign) < MOST_FOREIGN and foreign not in self.foreign:
+                self.foreign.append(foreign)
+                self.found.append(_found(leaf, file, listener))
+        self.found += [_found(leaf, file) for file, leaf in only_in_files.items()][:MOST_FOREIGN]
+
+    async def _probe_port(self, installed: Installed, expected: Collection[str], listener: Listener) -> None:
         protocol = await self._protocol_of(listener)
         if protocol is None:
             return
-        place, read, left = (listener.service, listener.port), self.readings[listener.service], _MOST
-        answers, occasion = self._answers[place], (listener.processes, read.total())
-        questions = list(_questions(listener.port, protocol, installed, read))
-        for gone in answers.keys() - questions:
-            del answers[gone]
-        shown = {installed.match(one.sight.leaf)[0]: identity for identity, one in answers.items()}
-        for identity in questions:
-            if identity and "" in answers and not (answers[""].sight.leaf or _is_web(listener.port)):
-                return  # who shows nothing has nothing to show for names, except for web servers
-            if shown.get(identity, identity) != identity:  # it is shown to those who ask for another one
-                answers.pop(identity, None)
-                continue
-            before, now = answers.get(identity), trio.current_time()
-            if before is not None and not _is_due(before, identity, installed, expected, occasion, now):
-                continue
-            if not (left := left - 1):
+        port = listener.service, listener.port
+        answers = self._answers[port]
+        read = self.readings[listener.service]
+        service_state = listener.processes, read.total()
+        names = _names_to_request(listener.port, protocol, installed, read)
+        for name in answers.keys() - set(names):
+            del answers[name]
+        probes = 0
+        for name in names:
+            if name != _NO_NAME and _offers_no_tls(answers.get(_NO_NAME)):
                 return
-            sight = await _ask(listener, protocol, installed.leaves.get(identity))
-            answers[identity] = _after(before, _Answer(sight, now, _occasion(sight, installed, occasion)))
-            shown.setdefault(installed.match(sight.leaf)[0], identity)
-            if trio.current_time() - now > _SLOW:
-                return  # the other names are for the next run
-        if not (_is_known(listener.port) or any(one.sight.leaf for one in answers.values())):
-            self._protocols[place] = listener.processes, None  # it speaks no TLS
+            previous = answers.get(name)
+            started = trio.current_time()
+            if previous is not None and not _is_due(previous, name, installed, expected, service_state):
+                continue
+            if probes == _MAX_PROBES_PER_PORT:
+                return
+            probes += 1
+            answer = await _request(listener, protocol, name, installed)
+            versions = installed.versions(_concerned(answer, name, installed))
+            answer = replace(answer, at=started, service_state=service_state, versions=versions)
+            answers[name] = _with_history(answer, previous, name)
+            if trio.current_time() - started > _SLOW_PROBE_SECONDS:
+                return
+        speaks_tls = any(answer.leaves for answer in answers.values())
+        if names and not speaks_tls and not _is_known(listener.port):
+            self._protocols[port] = listener.processes, None
 
     async def _protocol_of(self, listener: Listener) -> str | None:
         """Return how TLS begins at a place, as `check` has it; None if it must not be asked."""
@@ -423,47 +239,134 @@ def _is_known(port: int) -> bool:
     return port in _STARTTLS or port in _TLS or _is_web(port)
 
 
-def _questions(port: int, protocol: str, installed: Installed, read: Collection[str]) -> Iterator[str]:
-    """Yield the certificates whose names to give at a place; first none, where a service has one for that."""
-    if _is_known(port):
-        yield ""
-    if protocol not in _NAMELESS:
-        every = _is_web(port) or (_is_known(port) and installed.few)
-        yield from (one for one in installed.leaves if every or one in read)
+def _names_to_request(port: int, protocol: str, installed: Installed, read: Collection[str]) -> Sequence[str]:
+    """Return the names to request at a port whose service has `read` these certificates."""
+    if protocol in SINGLE_CERTIFICATE_PROTOCOLS:
+        return [_NO_NAME]
+    if _is_web(port):
+        names = [name for hostnames in installed.hostnames.values() for name in hostnames]
+    else:
+        request_all = _is_known(port) and installed.few
+        groups = [hostnames for key, hostnames in installed.hostnames.items() if request_all or key in read]
+        names = [hostnames[0] if hostnames else _NO_NAME for hostnames in groups]
+        further_names = [name for hostnames in groups for name in hostnames[1:]]
+        names += further_names[: max(0, _MAX_NAMES_PER_OTHER_PORT - len(names))]
+    if protocol == "xmpp":  # a stream must be addressed to a domain (RFC 6120, 4.7.2)
+        names = [name for name in names if name != _NO_NAME]
+    elif _is_known(port):
+        names.insert(0, _NO_NAME)
+    return list(dict.fromkeys(names))
 
 
-def _occasion(sight: Sight, installed: Installed, changes: object) -> tuple[object, Leaf | None]:
-    identity, _ = installed.match(sight.leaf)
-    return changes, installed.leaves.get(identity)
+def _offers_no_tls(nameless: _Answer | None) -> bool:
+    """Return True if the answer to a handshake without a name shows that requesting names is useless."""
+    if nameless is None or nameless.leaves:
+        return False
+    return not (nameless.may_need_name or _is_web(nameless.listener.port))
 
 
-def _is_due(
-    answer: _Answer, asked: str, installed: Installed, expected: Collection[str], changes: object, now: float
-) -> bool:
-    """Return whether there is a reason to ask again. A web server's reload is none to ask for hundreds of names."""
-    shown, current = installed.match(answer.sight.leaf)
-    if (not current and shown in expected) or (asked != shown and asked in expected):  # it may use that by now
-        return True
-    leaf = answer.sight.leaf
-    if current and asked == shown and leaf and not installed.leaves[shown].lacks(leaf, asked):
-        return now - answer.at > _DAY or (installed.few and answer.occasion[0] != changes)
-    if leaf is None or (shown and not current):
-        wait = _HOUR if answer.looks > _SOON else 0.0
-    else:  # others may renew it without a trace
-        wait = min(_DAY, (leaf.ends - leaf.begins).total_seconds() / _LOOKS)
-    return now - answer.at > wait or answer.occasion != _occasion(answer.sight, installed, changes)
-
-
-async def _ask(listener: Listener, protocol: str, leaf: Leaf | None) -> Sight:
-    """Look at a place as a client does that asks for the names of a certificate, or for none."""
-    place, name = listener.place(protocol), min(leaf.names) if leaf else ""
-    why = f"no answer within {_PATIENCE:.0f} s"
-    with trio.move_on_after(_PATIENCE):
+async def _request(listener: Listener, protocol: str, name: str, installed: Installed) -> _Answer:
+    """Request a name as a client does, and again for each other key type that is installed for the name."""
+    place = listener.place(protocol)
+    with trio.move_on_after(_PROBE_TIMEOUT_SECONDS):
         try:
-            shown = await look(place, name)
-            if leaf and shown.names == leaf.names and shown.key_type != leaf.key_type:  # it may have one for each type
-                shown = await look(place, name, leaf.key_type)
-            return Sight(listener, shown)
+            default = await look(place, name)
+            leaves = [default]
+            if covers(default.names, name):
+                for key_type in sorted(installed.key_types(name) - {"", default.key_type}):
+                    with suppress(HandshakeRefused):
+                        leaves.append(await look(place, name, key_type))
         except (NoTls, Unseen) as error:
-            why = str(error)
-    return Sight(listener, why=why)
+            return _Answer(listener=listener, may_need_name=isinstance(error, HandshakeRefused))
+        return _Answer(listener=listener, leaves=tuple(dict.fromkeys(leaves)))
+    return _Answer(listener=listener)
+
+
+def _with_history(answer: _Answer, previous: _Answer | None, name: str) -> _Answer:
+    """Return an answer with what follows from the previous answer for the same name."""
+    if previous is None:
+        return answer
+    if (previous.listener, previous.leaves) == (answer.listener, answer.leaves):
+        answer = replace(answer, repeats=previous.repeats + 1)
+    earlier = previous.lost or next(iter(previous.leaves), None)
+    if earlier is None:
+        return answer
+    earlier_names = [name] if name else earlier.names
+    was_valid = any(covers(earlier.names, earlier_name) for earlier_name in earlier_names)
+    is_valid = any(covers(leaf.names, earlier_name) for leaf in answer.leaves for earlier_name in earlier_names)
+    return replace(answer, lost=earlier) if was_valid and not is_valid else answer
+
+
+def _matches(answer: _Answer, name: str, installed: Installed, answered: Collection[str] = ()) -> list[Match]:
+    matches = (installed.match(leaf, name, answered) for leaf in answer.leaves)
+    return [match for match in matches if match is not None]
+
+
+def _concerned(answer: _Answer, name: str, installed: Installed) -> set[str]:
+    """Return the installed certificates whose renewal may change an answer."""
+    return {*installed.covering(name), *(match.identity for match in _matches(answer, name, installed))}
+
+
+def _is_due(answer: _Answer, name: str, installed: Installed, expected: Collection[str], service_state: object) -> bool:
+    """Return True if a name should be requested again. A reload is no reason to request hundreds of good names."""
+    matches = _matches(answer, name, installed)
+    concerned = _concerned(answer, name, installed)
+    current = {match.identity for match in matches if match.current}
+    if not (concerned - current).isdisjoint(expected) or answer.versions != installed.versions(concerned):
+        return True
+    age = trio.current_time() - answer.at
+    service_changed = answer.service_state != service_state
+    if matches and all(_is_flawless(match, name, installed) for match in matches):
+        return age > _DAY or (installed.few and service_changed)
+    if not answer.leaves or any(not match.current and match.status is not NameStatus.FOREIGN for match in matches):
+        max_age = _HOUR if answer.repeats > _QUICK_RETRIES else 0.0
+    else:  # an unmanaged certificate can be renewed without a trace
+        lifetime = answer.leaves[0].ends - answer.leaves[0].begins
+        max_age = min(_DAY, lifetime.total_seconds() / _PROBES_PER_LIFETIME)
+    return age > max_age or service_changed
+
+
+def _is_flawless(match: Match, name: str, installed: Installed) -> bool:
+    return match.current and match.name == name and not installed.leaves[match.identity].lacks(match.leaf, name)
+
+
+def _sights_in(
+    answer: _Answer, name: str, installed: Installed, answered: Collection[str]
+) -> Iterator[tuple[str, Sight]]:
+    """Yield what an answer says about installed certificates, with their identities."""
+    matches = _matches(answer, name, installed, answered)
+    current = {match.identity for match in matches if match.current}
+    for match in matches:
+        same_name = shares_name(match.leaf, installed.leaves[match.identity])
+        conclusive = True
+        if match.status is NameStatus.OUTDATED:
+            beside_installed = match.identity in current  # it serves clients that need the other key type
+            conclusive = same_name and not beside_installed
+        elif match.status is NameStatus.FOREIGN:
+            if not (same_name and _is_web(answer.listener.port)):
+                continue  # mail servers and databases often run with a self-signed certificate on purpose
+            conclusive = False
+        sight = Sight(
+            listener=answer.listener,
+            name=match.name,
+            leaf=match.leaf,
+            status=match.status,
+            current=match.current,
+            conclusive=conclusive,
+        )
+        yield match.identity, sight
+
+
+def _add_lost_name(sights: dict[str, list[Sight]], answer: _Answer, name: str, installed: Installed) -> None:
+    """Add a sight if a name that got a managed certificate now gets another site's, unless the site has moved."""
+    if answer.lost is None or not answer.leaves:
+        return
+    match = installed.match(answer.lost, name)
+    if match is None or match.status is NameStatus.FOREIGN:
+        return
+    others = [sight for sight in sights.get(match.identity, ()) if sight.status is not NameStatus.FOREIGN]
+    moved = any(sight.listener.port != answer.listener.port or sight.name == match.name for sight in others)
+    if moved or (others and name == _NO_NAME):
+        return
+    sight = Sight(listener=answer.listener, name=match.name, leaf=answer.leaves[0], status=NameStatus.FOREIGN)
+    sights.setdefault(match.identity, []).append(sight)

@@ -20,13 +20,19 @@ _LDAP_REQUEST = bytes.fromhex("301d02010177188016") + b"1.3.6.1.4.1.1466.20037" 
 _LDAP_ANSWER = re.compile(rb"\x02.{2,5}?\x78(?:[\x00-\x7f]|\x81.|\x82..|\x83.{3}|\x84.{4})\x0a\x01(.)", re.DOTALL)
 _MYSQL_GREETING, _MYSQL_ERROR, _MYSQL_OTHER_LOGIN = 10, 0xFF, 0xFE  # first bytes of packets
 _MYSQL_TLS, _MYSQL_CLIENT = 0x0800, 0x88A00  # capabilities: TLS; also protocol 4.1, and its kinds of logins
-_MYSQL_REQUEST = _MYSQL_CLIENT.to_bytes(4, "little") + bytes.fromhex("00000001 21") + bytes(23)  # SSLRequest
+_MYSQL_SETTINGS = bytes.fromhex("00000001 21") + bytes(23)  # maximum packet size, character set, filler
+_MYSQL_REQUEST = _MYSQL_CLIENT.to_bytes(4, "little") + _MYSQL_SETTINGS  # SSLRequest
+_MYSQL_WITHOUT_TLS = (_MYSQL_CLIENT & ~_MYSQL_TLS).to_bytes(4, "little") + _MYSQL_SETTINGS
 _MYSQL_USER = b"acme-manager-check\0\0caching_sha2_password\0"  # no password, and the kind of login
 _POSTGRES_REQUEST = bytes.fromhex("0000000804d2162f")  # SSLRequest: its length, and 80877103
 
 
 class NoTls(AcmeManagerError):
     """The server refuses TLS, or does not speak the protocol."""
+
+
+class HandshakeRefused(NoTls):
+    """The server refused the handshake. It may accept a handshake for another name or key type."""
 
 
 class Unseen(AcmeManagerError):
@@ -74,12 +80,18 @@ class _Conversation:
         await self.line_of(start, after=after)
 
     async def line_of(self, start: bytes, *, after: bytes = b"") -> None:
-        """Read up to the line that begins with `start`, skipping lines that begin with `after`. Raises NoTls."""
+        """Read up to the line that begins with `start`, skipping lines that begin with `after`. Raises NoTls.
+
+        Once a line has opened a multi-line reply (`220-`), any text may follow until its last line (RFC 959, 4.2).
+        """
+        in_multiline_reply = False
         for _ in range(_MOST_LINES):
             line = await self.line()
             if line.startswith(start + b" ") or line == start:
                 return
-            if not after or not line.startswith(after):
+            if line.startswith(start + b"-"):
+                in_multiline_reply = True
+            if not in_multiline_reply and not (after and line.startswith(after)):
                 raise NoTls(f"the server answered {line[:80].decode(errors='replace')!r}")
         raise NoTls("the server's answer does not end")
 
@@ -152,13 +164,18 @@ async def _mysql(with_server: _Conversation) -> None:
     if greeting[0] != _MYSQL_GREETING or not end:
         raise NoTls("the server's answer is not MySQL")
     if not int.from_bytes(rest[13:15], "little") & _MYSQL_TLS:
+        with trio.move_on_after(_LEAVE), suppress(NoTls, trio.BrokenResourceError):
+            await _mysql_login(with_server, 1, _MYSQL_WITHOUT_TLS)
         raise NoTls("the server does not support TLS")
     await with_server.say(_mysql_packed(1, _MYSQL_REQUEST))
 
 
-async def _mysql_login(with_server: _Conversation) -> None:
-    """Fail to log in. The server counts who leaves before that, and locks out hosts that do so a hundred times."""
-    await with_server.say(_mysql_packed(2, _MYSQL_REQUEST + _MYSQL_USER))
+async def _mysql_login(with_server: _Conversation, packet_number: int, capabilities: bytes) -> None:
+    """Attempt a login without a password, which the server refuses.
+
+    The server counts connections that end before a login, and blocks a host after `max_connect_errors` of them.
+    """
+    await with_server.say(_mysql_packed(packet_number, capabilities + _MYSQL_USER))
     number, answer = await _mysql_packet(with_server)
     if answer[0] == _MYSQL_OTHER_LOGIN:
         await with_server.say(_mysql_packed(number + 1, b""))
@@ -190,6 +207,7 @@ _DIALOGUES: Mapping[str, _Dialogue] = {
 }
 
 PROTOCOLS = tuple(_DIALOGUES)
+SINGLE_CERTIFICATE_PROTOCOLS = frozenset({"ldap", "mysql", "postgres"})  # their servers ignore the requested name
 
 
 async def start_tls(stream: trio.abc.Stream, protocol: str, name: str) -> None:
@@ -207,7 +225,7 @@ async def take_leave(tls: trio.SSLStream[Any], protocol: str) -> None:
     """After the handshake, part as a client does that has what it wants: otherwise services log errors, or ban us."""
     with trio.move_on_after(_LEAVE), suppress(NoTls, trio.BrokenResourceError):
         if protocol == "mysql":
-            await _mysql_login(_Conversation(tls))
+            await _mysql_login(_Conversation(tls), 2, _MYSQL_REQUEST)
         elif farewell := _FAREWELLS.get(protocol):
             await tls.send_all(farewell)
             while await tls.receive_some(4096):

@@ -82,6 +82,8 @@ class Notes:
     handovers: Mapping[str, Handover] = attrs.field(factory=dict)  # by destination and identity, with a blank between
     configurations: Mapping[str, ListedCertificates] = attrs.field(factory=dict)  # that use the folder, by path
     problems: tuple[str, ...] = ()  # of the last run, besides what a look at this host shows
+    warnings: tuple[str, ...] = ()  # of the last run; they don't affect its exit code
+    command_failed: bool = False  # in the last run
     ran_at: float = 0.0  # when that began, in Unix seconds
     next_by: float = 0.0  # when the next one should have begun; 0: the service was stopped
 
@@ -136,7 +138,8 @@ def _changed(known: Mapping[str, T], changes: Mapping[str, T | None]) -> Mapping
 
 
 _converter = Converter()
-_OWN = ("commands", "deliveries", "problems", "ran_at", "next_by")  # what each host has for itself
+_LAST_RUN = ("problems", "warnings", "command_failed", "ran_at", "next_by")
+_OWN = ("commands", "deliveries", *_LAST_RUN)  # what each host has for itself
 
 
 def read_record(text: str, host: str = "") -> Notes:
@@ -151,6 +154,7 @@ def read_record(text: str, host: str = "") -> Notes:
         last = {"commands": {}, "deliveries": {}} | {key: document[key] for key in _OWN if key in document}
         hosts = {**document.get("hosts", {}), document.get("host", host): last}
         own = hosts.pop(host, last)
+        document = {key: value for key, value in document.items() if key not in _OWN}
         document |= {"host": host, "others": hosts, **own}
         document["deliveries"] = {
             identity: {**one, "left": [which for which in After if which in own["commands"].get(identity, ())]}
@@ -178,7 +182,7 @@ def write_record(notes: Notes) -> str:
             path: {**attrs.asdict(one), "certificates": sorted(one.certificates)}
             for path, one in sorted(notes.configurations.items())
         },
-        **{key: getattr(notes, key) for key in ("problems", "ran_at", "next_by")},
+        **{key: getattr(notes, key) for key in _LAST_RUN},
         "host": notes.host,
         "hosts": dict([*notes.others.items()][-_MOST_HOSTS:]),
     }
@@ -323,11 +327,18 @@ class Handover:
     off: bool = False  # its `check` got no answer at the last try
     halfway: bool = False  # FAILED: new files may be there, and their service not know of them
     held_until: float = 0.0  # until when the rest waits for it
+    unverified: str = ""  # why the last verification failed, although the certificate had been delivered
+    unreachable: bool = False  # that verification failed because the `check` got no certificate
 
     @property
     def done(self) -> bool:
         """Whether there is nothing to do, as far as one can tell."""
         return self.stage is Stage.SERVED or (self.stage is Stage.DELIVERED and not self.why)
+
+    @property
+    def verified(self) -> bool:
+        """Whether the last verification found the certificate at the destination."""
+        return self.stage is Stage.SERVED and not self.unverified
 
     @property
     def tried(self) -> float:
@@ -337,6 +348,8 @@ class Handover:
     @property
     def in_words(self) -> str:
         """How far it is, for people."""
+        if self.unverified and not self.why:
+            return f"not verified: {self.unverified}"
         return self.why or (f"{self.stage}: {UNSEEN}" if self.stage is Stage.DELIVERED else self.stage)
 
     def of(self, version: str) -> Handover:
@@ -358,7 +371,8 @@ class Handover:
         """
         early = self.tries and waits(self.next_try, now, PAUSES.most)
         why, tries = "the agent was stopped while the program ran", self.tries if early else self.tries + 1
-        return attrs.evolve(self, stage=Stage.FAILED, why=why, tries=tries, halfway=True).paused(now)
+        failed = attrs.evolve(self, stage=Stage.FAILED, why=why, tries=tries, halfway=True)
+        return failed.not_verified("").paused(now)
 
     def failed(self, why: str, cause: FailureCause, now: float, *, off: bool = False) -> Handover:
         """Return it after the program has failed."""
@@ -381,13 +395,18 @@ class Handover:
 
         `why` says what is wrong; empty: nothing. `other`: it shows another certificate.
         """
+        cleared = self.not_verified("")
         if not why:
-            return attrs.evolve(self, stage=Stage.SERVED, why="", off=False, has=self.version)
+            return attrs.evolve(cleared, stage=Stage.SERVED, why="", off=False, has=self.version)
         if self.stage in {Stage.DUE, Stage.FAILED}:  # what is wrong is known
             return self
-        if self.stage is Stage.SERVED and not other:  # it is off, and still has the certificate
-            return self
-        return attrs.evolve(self, stage=Stage.DELIVERED, why=why, held_until=self._held(now))
+        if self.stage is Stage.SERVED and not other:  # it is off, and probably still has the certificate
+            return self.not_verified(why, unreachable=True)
+        return attrs.evolve(cleared, stage=Stage.DELIVERED, why=why, held_until=self._held(now))
+
+    def not_verified(self, reason: str, *, unreachable: bool = False) -> Handover:
+        """Return it after a verification that failed for this reason; an empty reason clears an earlier failure."""
+        return attrs.evolve(self, unverified=reason, unreachable=unreachable)
 
     def _held(self, now: float) -> float:
         return self.held_until or now + _HELD_BACK

@@ -170,16 +170,16 @@ def test_each_service_shows_its_renewed_certificate(machine: System) -> None:
     machine.run("sed -i 's/ && doveadm reload//' /etc/acme-manager/client-config.yml")
     machine.run(renew % "mail")
     reports = f"{asking}/certificate/reports?name=mail"
-    until(machine, f"{reports} | grep 'dovecot still shows the old one'")
+    until(machine, f"{reports} | grep 'dovecot serves an outdated certificate'")
     [remedy] = re.findall(r"UTC: ([^\";]+);", machine.run(reports))
     assert remedy == "systemctl reload dovecot"
     home = asking.removesuffix("/api/v1") + "/ui/"
-    until(machine, f"{home} | grep 'dovecot still shows the old one'")
+    until(machine, f"{home} | grep 'dovecot serves an outdated certificate'")
     machine.run(remedy)
-    until(machine, f"! {reports} | grep 'still shows'")
+    until(machine, f"! {reports} | grep 'serves an outdated'")
 
     # It can do that by itself.
     machine.run("sed -i 's/cmd_enabled: true/&\\n  reload: true/' /etc/acme-manager/client-config.yml")
     machine.run(renew % "mail")
     until(machine, "journalctl --unit=acme-manager-client | grep 'service reloaded'")
-    until(machine, f"! {reports} | grep 'still shows'")
+    until(machine, f"! {reports} | grep 'serves an outdated'")

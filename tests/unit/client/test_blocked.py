@@ -78,10 +78,11 @@ async def test_a_file_on_a_drive_that_does_not_answer_holds_up_nobody(
     (host.folder / "etc").mkdir()
     (host.folder / "etc/dovecot.conf").write_text(f"ssl_cert = <{away}\n")
     monkeypatch.setattr("acme_manager.client.checks.settings._SETTINGS", host.folder / "etc")
-    monkeypatch.setattr(services, "_PATIENCE", 0.1)
+    monkeypatch.setattr("acme_manager.client.checks.verifier._FILES_TIMEOUT_SECONDS", 0.1)
     host.configure(WWW)
     with trio.fail_after(PATIENCE):
         assert (await host.run()).code == OK
+        assert host.counted("client_optional_failures_total", task="discovery", reason="timeout") == 1
         os.close(os.open(away, os.O_WRONLY | os.O_NONBLOCK))
 
 

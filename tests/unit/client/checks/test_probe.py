@@ -289,15 +289,19 @@ async def test_the_intermediate_certificate_that_the_ca_had_before_does_not_coun
 
 @pytest.mark.parametrize(
     ("name", "asked"),
-    [("*.example.test", "www.example.test"), ("bücher.test", "xn--bcher-kva.test"), ("192.0.2.1", None)],
+    [
+        ("*.example.test", ["www.example.test", "acme-manager-check.example.test"]),
+        ("bücher.test", ["xn--bcher-kva.test"]),
+        ("192.0.2.1", [None]),
+    ],
 )
-async def test_the_name_of_the_certificate_is_asked_for(name: str, asked: str | None) -> None:
-    one, seen = leaf(), list[str | None]()
+async def test_the_name_of_the_certificate_is_asked_for(name: str, asked: list[str | None]) -> None:
+    one, seen = leaf(name), list[str | None]()
     tls = context(one)
     tls.sni_callback = lambda _, name, __: seen.append(name)
     async with server(tls) as at:
         assert (await look(at, "", pem(one), name)).ok
-    assert seen == [asked]
+    assert seen == asked
 
 
 async def test_a_server_gets_a_moment_to_reload() -> None:

@@ -11,7 +11,7 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.client.checks import services
+from acme_manager.client.checks import services, verifier
 from acme_manager.client.checks.listeners import Listener, Service
 from acme_manager.client.checks.probe import Leaf
 from acme_manager.client.run import INCOMPLETE, OK
@@ -61,12 +61,12 @@ async def test_a_service_that_shows_an_old_certificate_is_told_at_every_door(
     shown.append(host.text("ca/mail.example.com.crt"))
     monkeypatch.setattr(services, "listeners", lambda: [place])
     monkeypatch.setattr(services, "look", look)
-    monkeypatch.setattr(services, "RELOAD", 0)
+    monkeypatch.setattr(verifier, "RELOAD", 0)
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
     ran = await host.run()
     assert (ran.code, metric()) == (INCOMPLETE, 0)
-    assert "dovecot still shows the old one" in ran.problems[0]
+    assert "dovecot serves an outdated certificate for mail.example.com" in ran.problems[0]
     assert "reload or restart dovecot" in host.server.reports[-1]["certificates"][0]["served"]["why"]
     shown.append(host.text("ca/mail.example.com.crt"))
     assert ((await host.run()).code, metric()) == (OK, 1)
@@ -110,7 +110,7 @@ async def test_an_agent_without_any_certificate_tells_what_its_host_serves_until
 async def test_the_command_that_helps_can_be_typed_whatever_the_unit_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")  # no systemctl
     listener = Listener(Service(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())
-    remedy = await services._remedy(services.Sight(listener))
+    remedy = await verifier.remedy_for(listener)
     assert shlex.split(remedy) == ["systemctl", "restart", r"web@a\x2db"]
 
 
@@ -124,7 +124,7 @@ async def test_nothing_is_revoked_until_somebody_has_looked(host: Host, monkeypa
         await trio.sleep_forever()
 
     with monkeypatch.context() as slow:
-        slow.setattr(services, "_LONGEST", 0.01)
+        slow.setattr(verifier, "_HOST_TIMEOUT_SECONDS", 0.01)
         slow.setattr(services.Sights, "look", look)
         assert [(await host.run()).code for _ in range(2)] == [OK, OK]
         assert host.server.revoked == []
@@ -146,9 +146,11 @@ async def test_a_reload_that_has_failed_is_made_again(host: Host, monkeypatch: p
     runner = host.runner()
     await runner.run()
     shown = file.read_bytes()
-    for name, instead in {"listeners": lambda: [place], "look": look, "RELOAD": 0, "run_command": reload}.items():
-        monkeypatch.setattr(services, name, instead)
-    monkeypatch.setattr(services, "_remedy", AsyncMock(return_value="systemctl reload dovecot"))
+    monkeypatch.setattr(services, "listeners", lambda: [place])
+    monkeypatch.setattr(services, "look", look)
+    monkeypatch.setattr(verifier, "RELOAD", 0)
+    monkeypatch.setattr(verifier, "run_command", reload)
+    monkeypatch.setattr(verifier, "remedy_for", AsyncMock(return_value="systemctl reload dovecot"))
     host.server.ahead += timedelta(days=60)
     host.server.renew_by_itself("ca/mail.example.com")
     assert [(await runner.run()).code for _ in range(3)] == [INCOMPLETE, OK, OK]

@@ -11,14 +11,17 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from acme_manager.client.checks import services
+from acme_manager.client.checks.installed import Installed
 from acme_manager.client.checks.listeners import Listener, Service
-from acme_manager.client.checks.probe import ServiceCheck
-from acme_manager.client.checks.services import Installed, Leaf, Sights
+from acme_manager.client.checks.probe import Leaf, ServiceCheck
+from acme_manager.client.checks.services import Sights
 from acme_manager.client.checks.starttls import NoTls
+from acme_manager.domain.verification import NameStatus
 from tests.unit.domain.test_pem_files import made
 
 NGINX, DOVECOT = Service(unit="nginx"), Service(unit="dovecot")
 START = datetime(2026, 1, 1, tzinfo=UTC)
+NOW = START + timedelta(days=10)
 
 
 def leaf(name: str, version: int = 1, key_type: str = "ECDSA") -> Leaf:
@@ -50,7 +53,7 @@ class Host:
 
     async def old(self, **installed: Leaf) -> dict[str, list[int]]:
         """The ports that show an earlier version, by certificate; those that nobody shows are left out."""
-        found = await self.sights.look(Installed(installed, {}))
+        found = await self.sights.look(Installed(installed, {}, NOW))
         return {name: [one.listener.port for one in places if not one.current] for name, places in found.items()}
 
 
@@ -85,7 +88,7 @@ async def test_who_has_begun_to_use_a_certificate_unnoticed_is_asked_once_that_i
     host.serve(DOVECOT, 993, **{"": leaf("mail")})
     assert await host.old(mail=leaf("mail"), www=leaf("www")) == {"mail": []}
     host.serve(DOVECOT, 993, **{"": leaf("mail"), "www": leaf("www")})
-    found = await host.sights.look(Installed({"mail": leaf("mail"), "www": leaf("www", 2)}, {}), {"www"})
+    found = await host.sights.look(Installed({"mail": leaf("mail"), "www": leaf("www", 2)}, {}, NOW), {"www"})
     assert [one.current for one in found["www"]] == [False]
     assert host.sights.old == {"www"}
 
@@ -140,11 +143,12 @@ async def test_a_place_that_may_not_speak_tls_is_left_alone(host: Host, port: in
     assert host.asked == []
 
 
-async def test_a_certificate_of_others_for_the_same_names_is_not_an_old_one(host: Host) -> None:
+async def test_newer_unmanaged_certificate_for_a_managed_name_is_foreign(host: Host) -> None:
     host.serve(NGINX, 443, **{"": leaf("www", 3)})
-    assert await host.old(www=leaf("www", 2)) == {}
+    sights = await host.sights.look(Installed({"www": leaf("www", 2)}, {}, NOW))
+    assert [sight.status for sight in sights["www"]] == [NameStatus.FOREIGN]
     assert [(one.names, one.service) for one in host.sights.foreign] == [("www", "nginx, port 443")]
-    assert await host.old(www=leaf("www", 4, "RSA")) == {}
+    assert not host.sights.old
 
 
 async def test_hundreds_of_logins_that_have_read_a_certificate_are_forgotten(host: Host) -> None:
@@ -168,8 +172,8 @@ async def test_who_shows_nothing_is_asked_again_less_and_less_often(host: Host, 
 
 async def test_who_leaves_out_the_chain_is_asked_again_once_that_may_have_changed(host: Host) -> None:
     async def lacks() -> list[bool]:
-        found = await host.sights.look(Installed({"www": leaf("www")}, {}))
-        return [bool(one.why) for one in found["www"]]
+        found = await host.sights.look(Installed({"www": leaf("www")}, {}, NOW))
+        return [one.leaf.alone for one in found["www"]]
 
     host.serve(NGINX, 443, **{"": leaf("other"), "www": replace(leaf("www"), alone=True)})
     assert [await lacks(), await lacks()] == [[True], [True]]
@@ -182,7 +186,7 @@ async def test_certificates_of_others_are_told_with_port_program_and_file(host: 
     host.serve(NGINX, 443, **{"": theirs["blog"], "shop": theirs["shop"], "www": leaf("www")})
     files = {f"/etc/ssl/{name}.pem": one for name, one in theirs.items()}
     files["/etc/letsencrypt/live/www/cert.pem"] = leaf("www")  # it was imported from there
-    assert [*await host.sights.look(Installed({"www": leaf("www")}, files))] == ["www"]
+    assert [*await host.sights.look(Installed({"www": leaf("www")}, files, NOW))] == ["www"]
     told = {one["file"].rpartition("/")[2]: one.get("place", "").rpartition(":")[2] for one in host.sights.found}
     assert told == {"blog.pem": "443", "shop.pem": "443", "unused.pem": ""}
     assert host.sights.old == frozenset()

@@ -156,7 +156,9 @@ def test_a_failure_holds_back_others_for_a_day_and_only_once() -> None:
 
 
 def test_a_device_that_is_off_still_has_its_certificate_unless_it_comes_back_with_another() -> None:
-    assert SERVED.looked("no answer", NOW, other=False) == SERVED
+    off = SERVED.looked("no answer", NOW, other=False)
+    assert (off.stage, off.done, off.verified, off.in_words) == (Stage.SERVED, True, False, "not verified: no answer")
+    assert off.looked("", NOW, other=True) == SERVED
     reverted = SERVED.looked("shows the old one", NOW + DAY, other=True)
     assert (reverted.stage, reverted.done, reverted.waits(NOW + DAY, answers=True)) == (Stage.DELIVERED, False, False)
 

@@ -1,0 +1,93 @@
+"""Judges the certificate that a TLS client gets for a name that we manage.
+
+The agent applies this rule to what services serve, and the server to discovered certificates.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping
+from datetime import datetime
+
+import msgspec
+
+
+class NameStatus(enum.StrEnum):
+    """What a client gets for a managed name."""
+
+    CURRENT = "current"  # the managed certificate
+    OUTDATED = "outdated"  # a valid certificate that the managed certificate replaces
+    EXPIRED = "expired"  # an expired certificate for the name, whoever issued it
+    FOREIGN = "foreign"  # someone else's certificate: for other names, or from another source
+
+
+class CertificateFacts(msgspec.Struct, frozen=True):
+    """The properties of a certificate that verification depends on."""
+
+    fingerprint: bytes
+    serial: str  # lower-case hex without separators
+    names: frozenset[str]  # in lower case
+    key_type: str
+    begins: datetime
+    ends: datetime
+    issuer: str = ""  # the organization of the CA, which stays when the CA rotates intermediates; empty: unknown
+    self_signed: bool = False
+
+
+def wildcard_for(name: str) -> str:
+    """Return the wildcard that covers a name: `*.example.com` for `www.example.com`."""
+    return f"*.{name.partition('.')[2]}"
+
+
+def covers(names: Collection[str], name: str) -> bool:
+    """Return True if a certificate with these names is valid for `name`. A wildcard covers one label (RFC 9525)."""
+    return name in names or wildcard_for(name) in names
+
+
+def judge_name(name: str, served: CertificateFacts, managed: CertificateFacts, now: datetime) -> NameStatus:
+    """Judge the certificate that is `served` for a name of the `managed` certificate."""
+    if not covers(served.names, name):
+        return NameStatus.FOREIGN
+    if served.ends <= now:
+        return NameStatus.EXPIRED
+    if served.fingerprint == managed.fingerprint:
+        return NameStatus.CURRENT
+    if replaces(managed, served, name):
+        return NameStatus.OUTDATED
+    return NameStatus.FOREIGN
+
+
+def replaces(managed: CertificateFacts, served: CertificateFacts, name: str) -> bool:
+    """Return True if the managed certificate is the successor of the served certificate for a name.
+
+    Key types and the other names don't matter. Two kinds of certificates from another CA are not predecessors: a
+    self-signed certificate, which is usually a placeholder, and a wildcard certificate that lists no managed name.
+    """
+    if not (covers(managed.names, name) and covers(served.names, name)):
+        return False
+    if managed.begins < served.begins:
+        return False
+    if served.issuer and served.issuer == managed.issuer:
+        return True
+    if served.self_signed:
+        return False
+    return any(covers(managed.names, served_name) for served_name in served.names)
+
+
+def shares_name(first: CertificateFacts, second: CertificateFacts) -> bool:
+    """Return True if both certificates list the same name. Overlap through a wildcard doesn't count."""
+    return not first.names.isdisjoint(second.names)
+
+
+def closest_match(served: CertificateFacts, candidates: Mapping[str, CertificateFacts]) -> str:
+    """Return the key of the managed certificate that most likely belongs in the place of the served certificate.
+
+    Several managed certificates can cover one name, such as an RSA certificate beside an ECDSA certificate.
+    """
+
+    def similarity(key: str) -> tuple[bool, bool, bool, datetime]:
+        candidate = candidates[key]
+        same_key_type = candidate.key_type == served.key_type
+        return shares_name(candidate, served), same_key_type, candidate.names == served.names, candidate.begins
+
+    return max(candidates, key=similarity)
