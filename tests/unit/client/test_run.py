@@ -67,12 +67,12 @@ async def test_runs_at_the_same_time_get_one_certificate(host: Host, monkeypatch
     host.configure(WWW)
     requests, both, create = list[Any](), trio.Event(), Server.create
 
-    async def create_once_both_ask(server: Server, params: Any) -> Any:
+    async def create_once_both_ask(server: Server, params: Any, **options: Any) -> Any:
         requests.append(params["csr"])
         if len(requests) == 2:
             both.set()
         await both.wait()
-        return await create(server, params)
+        return await create(server, params, **options)
 
     async def run() -> None:
         assert (await host.run()).code == OK
