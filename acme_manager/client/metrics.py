@@ -188,12 +188,12 @@ async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flig
         try:
             tls = _tls(flags)
             listeners = await open_listeners(host.strip("[]") or None, int(port))
-            break
         except (OSError, ValueError, ConfigInvalid) as error:
             _log.error("metrics are not served", address=flags.listen_address, err=str(error))
             await trio.sleep(_AGAIN)
-    server = _Server(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
-    await trio.serve_listeners(server.serve, listeners)
+        else:
+            server = _Server(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
+            await trio.serve_listeners(server.serve, listeners)
 
 
 def _tls(flags: ClientFlags) -> ssl.SSLContext | None:

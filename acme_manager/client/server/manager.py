@@ -240,6 +240,7 @@ class Manager:
 
         A `long` one may take so many seconds, and is sent to each server only once.
         """
+        trouble = "no server is configured"
         for attempt in range(len(self._urls) if long else max(self._common.http_client_retry_max + 1, len(self._urls))):
             asked_for: float | None = None
             patience = long or (_GLANCE if attempt + 1 < len(self._urls) else READ_TIMEOUT)
