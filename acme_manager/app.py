@@ -11,7 +11,7 @@ import random
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
 from urllib.parse import urlsplit
 
 import httpx
@@ -43,9 +43,10 @@ from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.services.assembly import Services, make_services
 from acme_manager.services.base import NodeContext
 from acme_manager.services.health import look_after_clock, watch_external_storage
-from acme_manager.services.issuers.house_ca import look_after_house_ca, revoked_elsewhere
 from acme_manager.services.issuers.issuers import IssuerKeeper, Issuers
 from acme_manager.services.issuers.solvers import DnsMethods, HttpChallenges, Responders, TlsChallenges
+from acme_manager.services.private_ca.engine_ca import EngineCa
+from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.settings import Follower
 from acme_manager.services.storage import run_embedded, share_room
 from acme_manager.storage import keys
@@ -122,13 +123,18 @@ def make_issuers(
     """
 
     storage = GuardedStorage(vault, ring.storage)
+    built_in = context.settings.config.embedded is not None
+    ca_records = CaRecords(storage, context.settings.vault.certificate_prefix)
+
+    @cache
+    def private_ca(path: str) -> EngineCa:
+        return EngineCa(path, vault.pki(path), ca_records, context.clock, storage_format=ring.format, built_in=built_in)
 
     def opened(config: IssuerConfig, whole: Config) -> AbstractAsyncContextManager[Issuer]:
         if config.type == VAULT_PKI:
-            metrics, engine = IssuanceMetrics.on(context.registry), vault.pki(config.engine)
-            elsewhere = partial(revoked_elsewhere, storage, whole.vault.certificate_prefix)
-            built_in = whole.embedded is not None
-            return nullcontext(PkiIssuer(config, engine, metrics, context.clock, elsewhere, built_in=built_in))
+            metrics = IssuanceMetrics.on(context.registry)
+            ca = private_ca(config.engine)
+            return nullcontext(PkiIssuer(config, ca.engine, metrics, context.clock, ca, built_in=built_in))
         key = keys.ACCOUNT.at(whole.vault.certificate_prefix, config.name)
         accounts = AccountPlace(storage, key, ring.format)
         return open_issuer(config, whole.common, whole.environ, context.registry, context.clock, accounts)
@@ -216,7 +222,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         tls_settings = look_after_tls(base, tls, own, services.plain, storage.shown)
         look_after_process(base)
         look_after_clock(base, storage.clock, services.renewals.bell.ring)
-        look_after_house_ca(base, storage.pki)
+        services.private_cas.add_duties(storage.pki)
         duties.watch(_INTERVAL, "forwarding", forwarder.look)
         if embedded:
             # This node's storage hears of the others, and people of its snapshots.

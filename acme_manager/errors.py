@@ -379,6 +379,10 @@ class PrivateCaFault(IssuanceFailed):
     """A private CA can't sign any request: its CA certificate, its key, the role or a permission is missing."""
 
 
+class RevocationFailed(IssuanceFailed):
+    """The published CRL of a private CA does not list a certificate that was to be revoked."""
+
+
 class CertificateRejected(IssuanceFailed):
     """An issued certificate has failed validation, and must not be stored. `chain` is its PEM text.
 

@@ -12,7 +12,7 @@ from urllib.parse import unquote_plus
 import msgspec
 import trio
 from hypercorn.typing import HTTPScope
-from quart import Blueprint, Quart, Response
+from quart import Blueprint, Quart, Request, Response
 from quart.routing import QuartRule
 from quart.typing import ResponseReturnValue
 from quart_trio import QuartTrio
@@ -21,9 +21,20 @@ from werkzeug.datastructures import Headers
 from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response as WerkzeugResponse
 
-from acme_manager.api import audit, certificates, cluster, emergencies, issuers, operations, system, teams, tokens
+from acme_manager.api import (
+    audit,
+    certificates,
+    cluster,
+    emergencies,
+    issuers,
+    operations,
+    private_ca,
+    system,
+    teams,
+    tokens,
+)
 from acme_manager.api import hosts as reports
-from acme_manager.api.auth import bearer_of, sends_token
+from acme_manager.api.auth import bearer_of, sends_token, typed
 from acme_manager.api.capacity import EXTENSION as SHARES
 from acme_manager.api.capacity import Capacity, Shares
 from acme_manager.api.forward import EXTENSION, REFUSED, Forwarder
@@ -32,14 +43,15 @@ from acme_manager.api.problems import problem_response
 from acme_manager.api.request import CHALLENGES, HOP, NEEDS_TLS, NO_ROOM, ApiRequest, current_request, is_browser
 from acme_manager.config.model import Flags
 from acme_manager.domain.pasted import refuse_private_keys
-from acme_manager.domain.sizes import BODY
+from acme_manager.domain.sizes import BODY, CRL_BODY
 from acme_manager.domain.token import split_bearer
-from acme_manager.errors import Busy, NeedsTls, NotAuthenticated
+from acme_manager.errors import AcmeManagerError, Busy, NeedsTls, NotAuthenticated
 from acme_manager.services.assembly import Services
 
 _ABOUT_STATE = ("/api/", "/ui/")  # paths whose answers need the certificates and tokens
 _CERTIFICATES = "/api/v1/certificate"
 _OF_OWNERS = (_CERTIFICATES, "/api/v1/events")  # of these, tokens read what their owners have
+_TAKES_CRL = re.compile(r"/api/v1/issuers/[^/]+/revocations/restore")
 _REST_OF_BODY = 5.0  # seconds that a client has to send the rest of a request that has been refused
 _ROUTES = (
     certificates.routes,
@@ -53,6 +65,7 @@ _ROUTES = (
     cluster.resync_routes,
     reports.invitation_routes,
     issuers.routes,
+    private_ca.routes,
     system.forecast_routes,
     issuers.rate_limit_routes,
     tokens.routes,
@@ -93,6 +106,13 @@ class PatientHTTPConnection(TrioASGIHTTPConnection):
     def __init__(self, app: Quart, scope: HTTPScope) -> None:
         scope = _with_single_slashes(scope)
         super().__init__(app, {**scope, "path": _TWICE.sub("", scope["path"])})
+
+    def _create_request_from_scope(self, send: Any) -> Request:
+        """Allow a larger body where agents send a CRL. Bodies are buffered, so only for callers with credentials."""
+        request = super()._create_request_from_scope(send)
+        if _TAKES_CRL.fullmatch(request.path) and _has_credentials(request, self.app.extensions["acme_manager"]):
+            request.body = request.body_class(request.content_length, CRL_BODY)
+        return request
 
     async def handle_request(self, nursery: trio.Nursery, request: ApiRequest, send: object) -> None:  # type: ignore[override]
         """Respond, then end the request."""
@@ -219,6 +239,18 @@ class Api(QuartTrio):
     async def handle_exception(self, error: Exception) -> Response:
         """Do the same for errors raised outside of a handler."""
         return problem_response(error, current_request())
+
+
+def _has_credentials(request: Request, services: Services) -> bool:
+    """Return whether a request has a valid token or API key, without recording anything."""
+    try:
+        if "X-API-Key" in request.headers:
+            services.tokens.check_api_key(typed(request.headers["X-API-Key"]))
+        else:
+            services.tokens.authenticate(bearer_of(request.headers.get("Authorization", "")))
+    except AcmeManagerError:
+        return False
+    return True
 
 
 def _reader(request: ApiRequest) -> str:

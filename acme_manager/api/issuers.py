@@ -19,7 +19,6 @@ from acme_manager.domain.limits import LimitKind
 from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Token
-from acme_manager.errors import NotFound
 from acme_manager.ports import IssuerFacts, Trust
 from acme_manager.services.limits.budgets import IssuerBudget, report
 from acme_manager.services.limits.rate_limits import Usage
@@ -124,7 +123,7 @@ async def trust(name: str) -> Response:
 
     For an issuer of the type `vault-pki`: its root certificates, and lists of what was revoked, in PEM.
     """
-    return answer(await _trust(name))
+    return answer(await services().private_cas.trust_bundle(name))
 
 
 @routes.get("/<name>/root.crt")
@@ -134,14 +133,8 @@ async def root(name: str) -> Response:
 
     In one file (PEM), which phones, browsers and Windows offer to install.
     """
-    return Response((await _trust(name)).roots, content_type="application/x-x509-ca-cert")
-
-
-async def _trust(name: str) -> Trust:
-    found = await services().issuers.get(name).trust() if name in services().issuers.names() else None
-    if found is None:
-        raise NotFound(f"there is no issuer '{name}' with a CA of the house")
-    return found
+    bundle = await services().private_cas.trust_bundle(name)
+    return Response(bundle.roots, content_type="application/x-x509-ca-cert")
 
 
 async def issuer_records(

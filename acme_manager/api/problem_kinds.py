@@ -163,6 +163,7 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         500, "issuance-failed", "The CA did not issue the certificate", program=_ITS_WORDS
     ),
     errors.PrivateCaFault: _known(500, "private-ca-fault", "private_ca", title="The private CA can't sign"),
+    errors.RevocationFailed: ProblemKind(500, "revocation-failed", "The certificate is not revoked", program=_WHY),
     errors.OrderRefused: _known(500, "order-refused", "hook"),
     errors.ChallengeFailed: _known(500, "challenge-failed", "response"),
     errors.DnsFailed: ProblemKind(500, "dns-failed", runbook()["dns"].title, program=_WHY),

@@ -297,6 +297,14 @@ EVENTS: Mapping[str, AuditEvent] = {
     "storage.create": AuditEvent("Created the storage without all members", detail="the members that were missing"),
     "storage.reset": AuditEvent("Set a node's copy of the storage aside", "where it is"),
     "storage.forget": AuditEvent("Removed a node from the storage", "address of the node"),
+    "issuer.revoke": AuditEvent(
+        "Revoked a certificate of a private CA", "name of the issuer", "the serial number and the subject"
+    ),
+    "issuer.restore_revocations": AuditEvent(
+        "Restored revocations from an earlier CRL", "name of the issuer", "how many serial numbers"
+    ),
+    "issuer.add_root": AuditEvent("Created a new root of the private CA", "name of the issuer"),
+    "issuer.retire_root": AuditEvent("Retired a root of a private CA", "name of the issuer", "subject and fingerprint"),
     "issuer.roll_over": AuditEvent("Changed the key of our account at a CA", "name of the issuer"),
     "host.dismiss": AuditEvent("Dismissed a host", "owner and name of the host, or `silent hosts`"),
     "finding.add": AuditEvent("Reported certificates from a file"),

@@ -43,6 +43,7 @@ ever.
 | 17 | tokens record who created them (`created_by`); older leaders would drop that when a token is renewed |
 | 17 | reports of hosts list their CRLs; older nodes ignore the list, and agents send it again within an hour |
 | 17 | operations can require a new key for any reason (`new_key`); older leaders would renew with the same key |
+| 17 | CRLs of private CAs can have additional entries, and roots can be retired; older nodes would serve neither |
 """
 
 from __future__ import annotations
@@ -67,6 +68,8 @@ CALM_OPERATIONS = 15
 SIGHTINGS = 16
 TOKEN_CREATORS = 17
 KEY_REPLACEMENTS = 17
+CRL_ADDITIONS = 17
+RETIRED_ROOTS = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"

@@ -8,6 +8,7 @@ certificate, and the list of what it has revoked. A key at the end waits for tha
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from datetime import datetime, timedelta
 
 from cryptography import x509
@@ -27,7 +28,7 @@ from acme_manager.domain.keys import (
     spki,
 )
 from acme_manager.domain.pem_files import is_authority
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import Conflict, InvalidRequest
 
 SPREAD = timedelta(days=7)
 """How long a new intermediate waits until it signs: by then, hosts know it, and its list of revoked certificates."""
@@ -65,9 +66,33 @@ def with_successor(bundle: str, now: datetime, crl_base_url: str = "") -> str:
     return "".join(found)
 
 
-def signing(bundle: str, now: datetime) -> str:
-    """Return the intermediate that signs: the newest one that has been known for long enough, or else the first."""
-    known = [one for one in authorities(bundle) if not is_root(one)]
+def with_new_root(bundle: str, now: datetime, crl_base_url: str = "") -> str:
+    """Return the CA with a new root, and an intermediate under that root. Raises Conflict."""
+    found = authorities(bundle)
+    if not found or "PRIVATE KEY" not in found[0]:
+        raise Conflict(
+            "the key of this CA's root is offline. Create the new root there, and have it sign a new intermediate with "
+            "'acme-manager-server storage ca-request' and 'ca-signed'"
+        )
+    root = _make("root", None, now - _EARLIER, _ROOT)
+    intermediate = _make("CA", root, now - _EARLIER, _INTERMEDIATE, crl_base_url)
+    certified, end, waiting_key = bundle.rpartition(_END)
+    return root + certified + end + intermediate + waiting_key
+
+
+def newest_root(bundle: str) -> x509.Certificate:
+    """Return the root that will sign the next intermediate."""
+    return _certificate(authorities(bundle)[0])
+
+
+def signing(bundle: str, now: datetime, retired_roots: Collection[x509.Certificate] = ()) -> str:
+    """Return the intermediate that signs: the newest one that has been known for long enough, or else the first.
+
+    Intermediates of retired roots don't count, unless there is no other.
+    """
+    intermediates = [pem for pem in authorities(bundle) if not is_root(pem)]
+    retired_names = {root.subject for root in retired_roots}
+    known = [pem for pem in intermediates if _certificate(pem).issuer not in retired_names] or intermediates
     signs, *others = [one for one in known if signs_lists(_certificate(one))] or known  # some are of no use
     for one in others:
         since, end = _certificate(one).not_valid_before_utc, _certificate(signs).not_valid_after_utc

@@ -28,6 +28,7 @@ CERTIFICATE_KEY = KEY - 64
 
 # A request.
 BODY = 1024 * KIB
+CRL_BODY = 16 * 1024 * KIB  # of an agent that sends its CRL: 100,000 entries are 5.3 MB
 TEXT = 1 * KIB  # every text without a limit of its own
 _LONGEST_LINK = 4 * KIB  # in a message; Let's Encrypt puts up to 100 names into one
 

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
+from cryptography import x509
+
+from acme_manager.ports import Trust
+
 
 class Engine(Protocol):
     """A mounted PKI engine. storage/pki.py implements it."""
@@ -18,6 +22,16 @@ class Engine(Protocol):
 
     async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
         """Return the data at a path, or nothing if the policy does not allow reading it. Raises as `ask` does."""
+
+
+class PrivateCa(Protocol):
+    """The revocations and the trust bundle of an engine. services/private_ca/engine_ca.py implements it."""
+
+    async def revoke(self, certificate: x509.Certificate) -> bool:
+        """Revoke a certificate, and return once the published CRL lists it. False: it was not valid any more."""
+
+    async def trust(self) -> Trust:
+        """Return the roots and CRLs."""
 
 
 def format_serial(number: int) -> str:

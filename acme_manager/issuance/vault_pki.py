@@ -6,7 +6,7 @@ Whoever may use the role proves no names: an order is only a CSR, and nobody els
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from secrets import token_hex
 
 from msgspec.structs import replace
@@ -17,10 +17,8 @@ from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import DirectoryUnavailable, StorageUnavailable
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.paced import PacedIssuer
-from acme_manager.issuance.pki_engine import Engine, format_serial
-from acme_manager.issuance.pki_revocation import PkiRevoker
+from acme_manager.issuance.pki_engine import Engine, PrivateCa, format_serial
 from acme_manager.issuance.pki_signing import PkiSigner
-from acme_manager.issuance.pki_trust import TrustBundle
 from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo, Trust
 
 
@@ -33,15 +31,14 @@ class PkiIssuer(PacedIssuer):
         engine: Engine,
         metrics: IssuanceMetrics,
         clock: Clock,
-        revoked_elsewhere: Callable[[], Awaitable[str]],
+        ca: PrivateCa,
         *,
         built_in: bool = False,
     ) -> None:
-        """`revoked_elsewhere` returns the CRL (PEM) of an external root; for `built_in`, see PkiSigner."""
+        """For `built_in`, see PkiSigner."""
         super().__init__(config, metrics)
         self._signer = PkiSigner(config, engine, clock, built_in=built_in)
-        self._bundle = TrustBundle(engine, clock, revoked_elsewhere)
-        self._revoker = PkiRevoker(engine, clock, self._bundle)
+        self.ca = ca
 
     @override
     async def place(self, request: OrderRequest, until: float) -> CaOrder:
@@ -91,7 +88,7 @@ class PkiIssuer(PacedIssuer):
     async def revoke(
         self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
     ) -> bool:
-        return await self._revoker.revoke(self._leaf(certificate))
+        return await self.ca.revoke(self._leaf(certificate))
 
     @override
     async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
@@ -103,4 +100,4 @@ class PkiIssuer(PacedIssuer):
 
     @override
     async def trust(self) -> Trust:
-        return await self._bundle.get()
+        return await self.ca.trust()

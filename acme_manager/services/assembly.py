@@ -35,6 +35,7 @@ from acme_manager.services.operations.emergencies import Emergencies
 from acme_manager.services.operations.runs import make_operations
 from acme_manager.services.orders.issuing import make_issuing
 from acme_manager.services.preflight.check import Preflight, make_preflight
+from acme_manager.services.private_ca.administration import PrivateCas
 from acme_manager.services.problems.alerts import ProblemServices, make_problems
 from acme_manager.services.readiness import Check, Dependencies
 from acme_manager.services.renewal.renewals import RenewalServices, make_renewals
@@ -64,6 +65,7 @@ class Services(
     quick_changes: QuickChanges
     cleanup: Cleanup
     preflight: Preflight
+    private_cas: PrivateCas
     notifier: Notifier
     challenges: HttpChallenges
     agent_packages: AgentPackages
@@ -164,6 +166,9 @@ def make_services(
         ),
         cleanup=make_cleanup(base, revocations.revoker, activity.reports),
         preflight=make_preflight(base, activity.attempts, limits, lifecycle.authorization),
+        private_cas=PrivateCas(
+            base=base, store=issuing.store, revocations=revocations, check_managed_certificates=renewal.check_crls.ring
+        ),
         notifier=make_notifications(base, problems.alerts, renewal.plans, audit),
         challenges=challenges,
         agent_packages=AgentPackages(context.flags.agent_packages),

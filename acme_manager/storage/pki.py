@@ -14,8 +14,11 @@ from acme_manager.domain.sizes import shortened
 from acme_manager.errors import AccountRefused, IssuanceFailed, PrivateCaFault, StorageDenied
 from acme_manager.storage.client import VaultClient
 from acme_manager.storage.errors import ErrorResponse, Need
+from acme_manager.storage.transport import with_read_timeout
 
 _CAPABILITIES = {"GET": "read", "LIST": "list"}
+_MAY_BUILD_CRL = re.compile(r"revoke|crl/rotate|issuer/[^/]+/(crl|resign-crls)|issuers/import/.*|config/(crl|issuers)")
+CRL_BUILD_TIMEOUT_SECONDS = 80.0  # 100,000 entries take some seconds; Vault itself ends a request after 90
 MAX_EXPLANATION_CHARACTERS = 1000
 _ERROR_LIST = re.compile(r"\d+ errors? occurred:\s*\*")  # how the server wraps the error of an engine
 _STORAGE_FAULT = re.compile(  # the engine also passes on errors of the server and of the storage below it
@@ -36,11 +39,17 @@ class PkiEngine:
     async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """Return the data of a response. See issuance/pki_engine.py for the errors."""
         need = Need(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
+        builds_crl = _MAY_BUILD_CRL.fullmatch(path) is not None
+
+        def draft() -> httpx.Request:
+            request = self._request(method, f"/v1/{need.path}", json=body)
+            return with_read_timeout(request, CRL_BUILD_TIMEOUT_SECONDS) if builds_crl else request
+
         try:
             answer = await self._client.ask(
                 need,
-                lambda: self._request(method, f"/v1/{need.path}", json=body),
-                abandon=method in _CAPABILITIES,
+                draft,
+                abandon=builds_crl or method in _CAPABILITIES,  # a node that stops must not wait that long
                 is_lasting=_is_fault_of_engine,
             )
         except StorageDenied as error:

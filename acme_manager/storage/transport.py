@@ -41,7 +41,15 @@ _MOST_REDIRECTS = 3  # the active node may change meanwhile
 _IDLE = 30.0  # seconds after which an idle connection is no longer used
 _PHASES = 4  # of a request, each limited by the timeout: connecting, sending, response head, response body
 _ROOTS = "; if your CA or a proxy has made it, add its issuer's to storage.vault.ca_file, or set that and restart"
+_EXTRA_SECONDS = "acme_manager.extra_seconds"  # an extension of requests
 _LARGEST = 128 * 1024 * 1024  # bytes of a response: four times the largest request that Vault accepts by default
+
+
+def with_read_timeout(request: httpx.Request, seconds: float) -> httpx.Request:
+    """Give Vault longer than usual to begin its response to a request."""
+    timeouts = {**request.extensions["timeout"], "read": seconds}
+    request.extensions = {**request.extensions, "timeout": timeouts, _EXTRA_SECONDS: seconds}
+    return request
 
 
 class DraftingAdapter(Adapter):  # type: ignore[type-arg]  # generic only in its stubs
@@ -131,12 +139,13 @@ class VaultTransport:
         if it redirects, which leads to the last one, or says so.
         """
         async with Turn(self._turns):
-            with self._told(abandon=abandon):
+            with self._told(abandon=abandon) as limit:
                 if self.seen.index or self._embedded:
                     self.adapter.base_uri = self._unnamed.base_uri
                 else:
                     self.adapter.base_uri = await self._active_node.address()
                 request, redirects = draft(), 0
+                limit.deadline += request.extensions.get(_EXTRA_SECONDS, 0.0)
                 while redirects <= _MOST_REDIRECTS:
                     answer, body = await self._exchange(request)
                     leaderless = answer.status_code == httpx.codes.INTERNAL_SERVER_ERROR and _LEADERLESS in body
@@ -158,11 +167,11 @@ class VaultTransport:
                 raise NoResponse("redirects again and again; it may have no active node", self._server)
 
     @contextmanager
-    def _told(self, *, abandon: bool) -> Iterator[None]:
+    def _told(self, *, abandon: bool) -> Iterator[trio.CancelScope]:
         """Limit the block in time, and say in its errors whose they are."""
         try:
-            with trio.fail_after(self._longest, shield=not abandon):
-                yield
+            with trio.fail_after(self._longest, shield=not abandon) as limit:
+                yield limit
         except trio.TooSlowError as error:
             raise NoResponse(f"did not send a complete response within {self._longest:g} s", self._server) from error
         except httpx.InvalidURL as error:

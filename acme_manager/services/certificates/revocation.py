@@ -45,7 +45,6 @@ from acme_manager.services.certificates.versions import (
     facts_of,
     may_be_in_use,
 )
-from acme_manager.services.issuers.house_ca import note_revocation
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
 from acme_manager.structure import ending_after
@@ -76,7 +75,6 @@ class Revoker:
         with suppress(Unavailable, InvalidRequest):
             prevent_key_reuse(self.base, self.revoked, stored, leaked=key_known or reason == Reason.keyCompromise)
         issuer = self.base.issuers.get(stored.certificate.actual_issuer)
-        await note_revocation(self.base, stored.certificate.actual_issuer, stored.cert)
         limit = self.base.context.settings.common.cert_timeout
         slow = IssuerUnavailable(f"the CA did not revoke the certificate within {limit:g} s (common.cert_timeout)")
         with ending_after(limit, slow) as scope:

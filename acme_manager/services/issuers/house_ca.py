@@ -9,28 +9,33 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
-from typing import Any
 
 import attrs
 import structlog
+import trio
 from cryptography import x509
 
 from acme_manager.config.model import VAULT_PKI
-from acme_manager.domain.house_ca import REVOKED, authorities, signing, with_request, with_signed, with_successor
+from acme_manager.domain.house_ca import (
+    authorities,
+    signing,
+    with_new_root,
+    with_request,
+    with_signed,
+    with_successor,
+)
 from acme_manager.domain.offline_root import check_signed
 from acme_manager.domain.token import ends_soon
 from acme_manager.errors import IssuanceFailed
-from acme_manager.issuance.pki_engine import format_serial
 from acme_manager.ports import Storage
 from acme_manager.services.base import Base
 from acme_manager.services.duties import Figures
 from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
+from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.readiness import Findings
-from acme_manager.storage.keys import HOUSE_CA, HOUSE_REVOKED, Kind
+from acme_manager.storage.keys import HOUSE_CA
 from acme_manager.storage.pki import PkiEngine
 from acme_manager.storage.records import Records
-from acme_manager.structure import Bell
 
 _log = structlog.get_logger(__name__)
 _INTERVAL = 3600.0
@@ -45,11 +50,21 @@ class HouseCa:
 
     _base: Base
     _pki: Callable[[str], PkiEngine]
+    _after_set_up: Callable[[], None] = lambda: None
+    _running: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _known: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)
     """What each engine has: the whole CA, the intermediate that signs, the base URL of CRLs, and the signer's ID."""
 
     async def run_once(self) -> Figures:
         """Make what is missing or will be soon, and have the engine follow."""
+        async with self._running:  # an administrator's change of the roots starts a run, too
+            return await self._update()
+
+    @property
+    def _ca_records(self) -> CaRecords:
+        return CaRecords(self._base.storage, self._base.prefix)
+
+    async def _update(self) -> Figures:
         config = self._base.context.settings.config
         wanted = {one.engine for one in config.issuers.values() if one.type == VAULT_PKI}
         if config.embedded is None or not wanted:
@@ -61,7 +76,7 @@ class HouseCa:
             _log.info("the CA of the house has a new certificate", certificates=len(authorities(bundle)))
         if not authorities(bundle):  # a root elsewhere has yet to sign
             return {"certificates": 0}
-        signs = signing(bundle, now)
+        signs = signing(bundle, now, await self._ca_records.retired_roots())
         for engine in map(self._pki, sorted(wanted)):
             if self._known.get(engine.path) == (bundle, signs, config.crl_base_url, await _default_of(engine)):
                 await write_roles(engine)  # a leader of an earlier release may have replaced them
@@ -83,36 +98,15 @@ class HouseCa:
         await engine.ask("POST", "config/crl", _LISTS)
         await engine.ask("POST", "config/auto-tidy", _EXPIRED)
         await write_roles(engine)
-        await self._revoke_again(engine)
+        await self._ca_records.announce_change()
+        self._after_set_up()
         self._base.context.issuers_changed.ring()
         return ids[signs]
 
-    async def _revoke_again(self, engine: PkiEngine) -> None:
-        """Have an engine know what was revoked before there was this one, and forget what has expired."""
-        for path, one in (await house_ca(self._base.storage, self._base.prefix, HOUSE_REVOKED).all()).items():
-            leaf, known = x509.load_pem_x509_certificate(one.encode()), dict[str, Any]()
-            if leaf.not_valid_after_utc <= self._base.clock.passed():
-                await self._base.storage.purge(path)
-                continue
-            with suppress(IssuanceFailed):  # it is not there
-                known.update(await engine.ask("GET", f"cert/{format_serial(leaf.serial_number)}"))
-            if not known.get("revocation_time"):
-                with suppress(IssuanceFailed):  # what has signed it is gone
-                    await engine.ask("POST", "revoke", {"certificate": one})
-                    await engine.ask("GET", "crl/rotate")
 
-
-async def note_revocation(base: Base, issuer: str, certificate: str) -> None:
-    """Note what is about to be revoked (PEM), if an issuer is this CA. Raises StorageUnavailable, StorageDenied."""
-    config = base.context.settings.config
-    if config.embedded and issuer in config.issuers and config.issuers[issuer].type == VAULT_PKI:
-        serial = x509.load_pem_x509_certificate(certificate.encode()).serial_number
-        await house_ca(base.storage, base.prefix, HOUSE_REVOKED).put(certificate, f"{serial:x}")
-
-
-def house_ca(storage: Storage, prefix: str, kind: Kind = HOUSE_CA) -> Records[str]:
-    """Return its record, which has the PEM text of domain/house_ca.py, or those of what it has revoked."""
-    return Records(storage, prefix, kind, lambda record: str(record["pem"]), lambda pem: {"pem": pem})
+def house_ca(storage: Storage, prefix: str) -> Records[str]:
+    """Return its record, which has the PEM text of domain/house_ca.py."""
+    return Records(storage, prefix, HOUSE_CA, lambda record: str(record["pem"]), lambda pem: {"pem": pem})
 
 
 async def request_intermediate(storage: Storage, prefix: str) -> str:
@@ -133,9 +127,12 @@ async def use_intermediate(storage: Storage, prefix: str, signed: str, now: date
     return warnings
 
 
-async def revoked_elsewhere(storage: Storage, prefix: str) -> str:
-    """Return the list (PEM) of what such a root has revoked; empty if there is none."""
-    return "".join(REVOKED.findall((await house_ca(storage, prefix).get())[0] or ""))
+async def add_root(base: Base) -> None:
+    """Store a new root with an intermediate. Raises Conflict."""
+    records = house_ca(base.storage, base.prefix)
+    known, version = await records.get()
+    bundle = with_new_root(known or "", base.clock.now(), base.context.settings.config.crl_base_url)
+    await records.put(bundle, expected=version)
 
 
 async def _default_of(engine: PkiEngine) -> str:
@@ -151,7 +148,7 @@ async def ending_lists(base: Base) -> Findings:
     found, now = dict[str, str](), base.clock.now()
     if all(one.type != VAULT_PKI for one in base.context.settings.issuers.values()):
         return found
-    for one in REVOKED.findall(await revoked_elsewhere(base.storage, base.prefix)):
+    for one in await CaRecords(base.storage, base.prefix).offline_root_crls():
         crl = x509.load_pem_x509_crl(one.encode())
         begin, end = crl.last_update_utc, crl.next_update_utc
         if end and (end <= now or ends_soon(begin, end, now)):
@@ -159,11 +156,3 @@ async def ending_lists(base: Base) -> Findings:
             told = f"that of {name} ends on {end:%-d %b %Y}, and servers then refuse all clients"
             found["expiry CRL"] = f"{told}: have it make another, in PEM, and run {command}"
     return found
-
-
-def look_after_house_ca(base: Base, pki: Callable[[str], PkiEngine]) -> None:
-    """Have the leader do so, also when the configuration has changed."""
-    changed = Bell()
-    base.duties.again.append(changed)
-    base.duties.leading.every(_INTERVAL, "house CA", HouseCa(base, pki).run_once, changed)
-    base.duties.watch(_INTERVAL, "CRLs", partial(ending_lists, base), once_loaded=True)

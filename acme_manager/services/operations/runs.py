@@ -18,6 +18,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
+from acme_manager.config.model import VAULT_PKI
 from acme_manager.domain.causes import after_failure, classify, without_failures
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.noted import waits
@@ -58,6 +59,7 @@ _LOOK_EVERY = 60.0  # seconds, if nothing changes
 _PAUSE = 2.0  # seconds from a change to the next check
 _TELL_EVERY, _REMIND_EVERY = timedelta(minutes=1), timedelta(hours=1)
 _REVOKE_AGAIN = timedelta(minutes=10)
+_PRIVATE_CA_CONCURRENCY = 256  # concurrent revocations share one rebuild of the CRL
 _AT_ONCE = 20  # old certificates whose revocation is retried in one run
 
 
@@ -266,8 +268,15 @@ class Revoking:
 
     @_queue.default
     def _room(self) -> AtEachCa:
-        known, at_once = self._base.context.settings, self._lifecycle.certificates.at_once
-        return AtEachCa(lambda issuer: at_once(issuer) if issuer in known.issuers else 1)
+        return AtEachCa(self._max_concurrency)
+
+    def _max_concurrency(self, issuer: str) -> int:
+        config = self._base.context.settings.issuers.get(issuer)
+        if config is None:
+            return 1
+        if config.type == VAULT_PKI and not config.max_orders:
+            return _PRIVATE_CA_CONCURRENCY
+        return self._lifecycle.certificates.at_once(issuer)
 
     def begin(self) -> None:
         """Start with empty queues, as this node has become the leader."""

@@ -39,7 +39,7 @@ from acme_manager.services.duties import Figures
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.shared import Entries
 from acme_manager.services.state import State
-from acme_manager.structure import aside
+from acme_manager.structure import Bell, aside
 
 _log = structlog.get_logger(__name__)
 
@@ -266,6 +266,7 @@ class CrlWorker:
     revoked: RevokedSerials
     results: Counter
     fetch: Fetch = fetch_crl
+    check_now: Bell = attrs.field(factory=Bell)
 
     @staticmethod
     def counter(registry: CollectorRegistry) -> Counter:
@@ -277,7 +278,7 @@ class CrlWorker:
         """Look at intervals. Never returns."""
         from_zero(self.results, self.base.issuers.names(), _RESULTS)
         await trio.sleep(_SETTLE)
-        await self.base.duties.leading.worker(_DAY, "revocation lists", self.run_once)()
+        await self.base.duties.leading.worker(_DAY, "revocation lists", self.run_once, self.check_now)()
 
     async def run_once(self) -> Figures:
         """Fetch each CRL once, and look up all its certificates. Raises StorageUnavailable, StorageDenied."""

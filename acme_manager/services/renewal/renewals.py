@@ -441,6 +441,7 @@ class RenewalServices:
 
     plans: Plans
     renewals: Renewals
+    check_crls: Bell  # has the leader look for revoked certificates now, and renew them
 
 
 def make_renewals(base: Base, certificates: Certificates, store: CertificateStore, budgets: Budgets) -> RenewalServices:
@@ -463,4 +464,4 @@ def make_renewals(base: Base, certificates: Certificates, store: CertificateStor
     crls = CrlWorker(base=base, store=store, revoked=revoked, results=results)
     renew = duties.leading.worker(interval, "renewal", renewals.run_once, renewals.bell)
     duties.leading.run(within(renewals.open, renew), crls)
-    return RenewalServices(plans=plans, renewals=renewals)
+    return RenewalServices(plans=plans, renewals=renewals, check_crls=crls.check_now)

@@ -42,6 +42,7 @@ ENGINE = "secret"
 APPROLE = "approle"
 MANAGER, KEEPER = "manager", "keeper"
 _LONGEST = "1h"  # of a request: somebody may restore a large snapshot over a slow connection
+MAX_ENTRY_BYTES = 16 * 1024 * 1024  # a CRL is one entry of Raft, with 39 bytes for each revoked certificate
 POLICY_REVISION = 6  # raise it with every change to a policy: `extend_policies` brings it to storage that exists
 
 
@@ -165,6 +166,7 @@ def _clustered(
         "path": DATA,
         "node_id": node_id,
         "performance_multiplier": 1,
+        "max_entry_size": str(MAX_ENTRY_BYTES),
         "autopilot_reconcile_interval": "2s",
         "autopilot_update_interval": "1s",
     }

@@ -9,7 +9,6 @@ import signal
 import socket
 import ssl
 from datetime import datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 import attrs
@@ -31,8 +30,10 @@ from acme_manager.domain.house_ca import REVOKED, with_request
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.services.issuers.house_ca import HouseCa, revoked_elsewhere
+from acme_manager.services.issuers.house_ca import HouseCa
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.services.private_ca.engine_ca import EngineCa
+from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.storage.vault import open_vault
 from acme_manager.trust import any_server
 from scripts.manual import blocks, pages
@@ -206,12 +207,18 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
         async with open_vault(role, CollectorRegistry()) as vault:
             house = HouseCa(world.base, vault.pki)
             metrics = IssuanceMetrics.on(CollectorRegistry())
-            elsewhere = partial(revoked_elsewhere, world.base.storage, world.base.prefix)
+            records = CaRecords(world.base.storage, world.base.prefix)
+
+            def new_ca() -> EngineCa:
+                return EngineCa(
+                    "pki", vault.pki("pki"), records, clock, storage_format=world.cluster.format, built_in=True
+                )
 
             async def signer() -> str:
                 """Who signs after the leader has looked."""
                 await house.run_once()
-                issuer = PkiIssuer(config, vault.pki("pki"), metrics, clock, elsewhere)
+                await new_ca().reconcile()
+                issuer = PkiIssuer(config, vault.pki("pki"), metrics, clock, new_ca())
                 await issuer.check()
                 order = await issuer.place(request := make_request("worker"), math.inf)
                 chain = (await issuer.finalize(order, request, math.inf)).certificate
@@ -226,7 +233,7 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
             first, nowhere = await signer(), attrs.evolve(config, role="none")
             assert (await bao.api("GET", "pki/config/auto-tidy"))["data"]["tidy_cert_store"], "storage grows for ever"
             with pytest.raises(IssuanceFailed, match="unknown role: none"):
-                await PkiIssuer(nowhere, vault.pki("pki"), metrics, clock, elsewhere).check()
+                await PkiIssuer(nowhere, vault.pki("pki"), metrics, clock, new_ca()).check()
             clock.at += timedelta(days=735)
             assert await signer() == first
             assert (tmp_path / "revoked").read_text().count("BEGIN") == 3
@@ -238,7 +245,7 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
             assert await signer() == second
             assert not set(REVOKED.findall(known)) & set(REVOKED.findall((tmp_path / "revoked").read_text()))
             stolen = (tmp_path / "chain").read_text()
-            issuer = PkiIssuer(config, vault.pki("pki"), metrics, clock, elsewhere)
+            issuer = PkiIssuer(config, vault.pki("pki"), metrics, clock, new_ca())
             world.base.issuers.replace({"house": ConfiguredIssuer(config, issuer)})
             one = StoredCertificate(certificate=Certificate(owner="o", issuer="house", domain="worker"), cert=stolen)
             assert await world.removal.revocations.revoker.revoke(one)

@@ -1,0 +1,194 @@
+"""`/api/v1/issuers/<name>/revocations` and `/roots`: revocation and root rotation for private CAs."""
+
+from __future__ import annotations
+
+import attrs
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.api.answers import answer
+from acme_manager.api.auth import for_administrators, require_caller
+from acme_manager.api.bodies import read_body
+from acme_manager.api.forward import on_leader
+from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
+from acme_manager.api.request import current_request, services
+from acme_manager.domain.ca_hierarchy import roots_of
+from acme_manager.domain.sizes import SERIALS
+from acme_manager.domain.times import rfc3339
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.private_ca.administration import Revoked, parse_serial
+
+routes = Blueprint("private_ca", __name__, url_prefix="/api/v1/issuers")
+
+
+@attrs.frozen(kw_only=True)
+class RevokeParams:
+    """The certificate to revoke: either its `serial` number in hex, or the `certificate` in PEM.
+
+    `force` revokes a serial number that neither the server nor the CA has a record of.
+    """
+
+    serial: str = ""
+    certificate: str = ""
+    force: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class RestoreRevocationsParams:
+    """Either the `serials` (hex) that a new CRL lacks, to ask about them, or the earlier `crl` (PEM) that has them."""
+
+    serials: tuple[str, ...] = ()
+    crl: str = ""
+
+
+class RestoreRevocationsAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """`droppable` are the serial numbers (hex) that a new CRL may lack. `restored` counts those revoked again."""
+
+    droppable: list[str]
+    restored: int
+
+
+@attrs.frozen(kw_only=True)
+class RetireRootParams:
+    """The SHA-256 `fingerprint` of a root. `force` retires the root although certificates under it are in use."""
+
+    fingerprint: str = ""
+    force: bool = False
+
+
+class RootAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """A root of a private CA. `signs` is true if new certificates chain to it. Times are in RFC 3339."""
+
+    subject: str
+    fingerprint: str
+    not_before: str
+    not_after: str
+    signs: bool
+    retired: bool
+
+
+@routes.post("/<name>/revocations")
+@on_leader("issuer.revoke")
+@for_administrators({200: Revoked}, body=RevokeParams, problems=(*WRITE, 404, 409, 500))
+async def revoke_by_serial_or_pem(name: str) -> Response:
+    """Revoke any certificate of a private CA.
+
+    The certificate does not have to be managed by this server. When the response arrives, the CRL that every node
+    serves lists the certificate.
+    """
+    return answer(await revoke(name, await read_body(RevokeParams, strict=True)))
+
+
+@routes.post("/<name>/revocations/restore")
+@describe(
+    {200: RestoreRevocationsAnswer},
+    body=RestoreRevocationsParams,
+    security=(API_KEY, BEARER),
+    problems=(*WRITE, 404, 409, 500),
+)
+@on_leader("issuer.restore_revocations")
+async def restore_revocations(name: str) -> Response:
+    """Restore revocations from an earlier CRL.
+
+    Agents call this when a new CRL lacks serial numbers that their installed CRL lists. With `serials`, nothing is
+    revoked, and the response says which of them have expired. With `crl`, the server revokes the others again. Any
+    token may send a CRL, because only a CRL that the CA has signed has an effect. The body may have up to 16 MiB.
+    """
+    request = current_request()
+    request.audited = name
+    require_caller()
+    params = await read_body(RestoreRevocationsParams, strict=True)
+    if bool(params.crl) == bool(params.serials):
+        raise InvalidRequest("send either 'serials' or 'crl'", "crl")
+    if len(params.serials) > SERIALS:
+        raise InvalidRequest(f"'serials' has more than {SERIALS} elements. Send the CRL instead", "serials")
+    restored = 0
+    if params.crl:
+        result = await services().private_cas.restore_revocations(name, params.crl)
+        droppable = result.droppable
+        restored = result.restored
+    else:
+        serials = {parse_serial(serial, "serials") for serial in params.serials}
+        droppable = await services().private_cas.expired_among(name, serials)
+    if restored:
+        request.note_change(f"serial numbers revoked again: {restored}")
+    else:
+        request.action = None  # all agents ask whenever the CA has tidied its CRL
+    return answer(RestoreRevocationsAnswer(droppable=[f"{serial:x}" for serial in droppable], restored=restored))
+
+
+@routes.get("/<name>/roots")
+@for_administrators({200: list[RootAnswer]}, problems=(401, 404, 500, 503))
+async def list_roots(name: str) -> Response:
+    """List the roots of a private CA.
+
+    The oldest root is first. Retired roots are included.
+    """
+    return answer(await root_records(name))
+
+
+@routes.post("/<name>/roots")
+@on_leader("issuer.add_root")
+@for_administrators({201: list[RootAnswer]}, problems=(401, 404, 409, 500, 503))
+async def add_root(name: str) -> Response:
+    """Create a new root for the built-in private CA.
+
+    Hosts get the root at once. It starts to sign after seven days, or when the earlier root is retired.
+    """
+    current_request().audited = name
+    await services().private_cas.add_root(name)
+    return answer(await root_records(name), 201)
+
+
+@routes.post("/<name>/roots/retire")
+@on_leader("issuer.retire_root")
+@for_administrators({204: Nothing}, body=RetireRootParams, problems=(*WRITE, 404, 409, 500))
+async def retire_root(name: str) -> Response:
+    """Retire a root of a private CA.
+
+    The root leaves the trust bundle, so hosts refuse all certificates under it. This can't be undone.
+    """
+    await retire(name, await read_body(RetireRootParams, strict=True))
+    return Response(b"", 204)
+
+
+async def revoke(issuer: str, params: RevokeParams) -> Revoked:
+    """Revoke a certificate for an administrator, with an entry in the audit log."""
+    request = current_request()
+    request.audited = issuer
+    if bool(params.serial) == bool(params.certificate):
+        raise InvalidRequest("give either the serial number or the certificate", "serial")
+    if params.certificate:
+        revoked = await services().private_cas.revoke_pem(issuer, params.certificate)
+    else:
+        revoked = await services().private_cas.revoke_serial(issuer, params.serial, force=params.force)
+    request.note_change(f"serial {revoked.serial} {revoked.subject}".strip())
+    return revoked
+
+
+async def retire(issuer: str, params: RetireRootParams) -> None:
+    """Retire a root for an administrator, with an entry in the audit log."""
+    request = current_request()
+    request.audited = issuer
+    root = await services().private_cas.retire_root(issuer, params.fingerprint, force=params.force)
+    request.note_change(f"{root.name} {root.fingerprint}")
+
+
+async def root_records(issuer: str) -> list[RootAnswer]:
+    """Return the roots of an issuer's CA, oldest first."""
+    authorities = (await services().private_cas.get(issuer).published()).authorities
+    certificates = [authority.certificate for authority in authorities]
+    signing = {root for ca in authorities if ca.is_default for root in roots_of(ca.certificate, certificates)}
+    roots = [
+        RootAnswer(
+            subject=root.name,
+            fingerprint=root.fingerprint,
+            not_before=rfc3339(root.certificate.not_valid_before_utc),
+            not_after=rfc3339(root.certificate.not_valid_after_utc),
+            signs=root.certificate in signing,
+            retired=root.retired,
+        )
+        for root in authorities
+        if root.is_root
+    ]
+    return sorted(roots, key=lambda root: (root.not_before, not root.signs))

@@ -1,0 +1,67 @@
+"""CRL entries for serial numbers that the engine has no certificate for.
+
+`revoke` of a PKI engine needs the certificate, either stored or in the request. After a restore, an agent's CRL has
+only serial numbers. So the engine signs a small CRL with these numbers, storage keeps it, and each node has the engine
+merge it with the engine's own CRL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+
+from acme_manager.domain.ca_hierarchy import Authority, Crl
+from acme_manager.errors import IssuanceFailed
+from acme_manager.issuance.pki_engine import Engine, format_serial
+from acme_manager.services.private_ca.records import CaRecords, CrlAddition
+from acme_manager.structure import aside
+
+# By default, OpenBao accepts 1,000 strings in a request. An entry has four.
+_ENTRIES_PER_ADDITION = 200
+_ADDITIONS_PER_MERGE = 900
+LARGE_CRL_BYTES = 64 * 1024  # larger CRLs are parsed in a thread
+
+
+async def parse_crl(pem: str) -> Crl:
+    """Parse a CRL that the engine has returned. Raises IssuanceFailed."""
+    try:
+        return await aside(len(pem) > LARGE_CRL_BYTES, Crl.parse, pem)
+    except ValueError as error:
+        raise IssuanceFailed(f"the PKI engine has returned a CRL that can't be read: {error}") from error
+
+
+async def store_additions(
+    engine: Engine, records: CaRecords, authority: Authority, entries: Mapping[int, datetime], now: datetime
+) -> None:
+    """Add serial numbers, with their revocation dates, to the CRL of a CA. Raises IssuanceFailed, Unavailable."""
+    assert authority.crl is not None, "only a CA with a CRL gets additions"
+    revoked = [
+        {"serial_number": format_serial(serial), "revocation_time": str(int(date.timestamp()))}
+        for serial, date in entries.items()
+    ]
+    for start in range(0, len(revoked), _ENTRIES_PER_ADDITION):
+        # Anybody who could get a host to install this CRL would hide all other revocations, so it expires at once.
+        request = {
+            "crl_number": 0,
+            "next_update": "1s",
+            "revoked_certs": revoked[start : start + _ENTRIES_PER_ADDITION],
+        }
+        pem = (await engine.ask("POST", f"issuer/{authority.issuer_id}/sign-revocation-list", request))["crl"]
+        if start == 0:  # an addition that can't be merged would stop the publication of the CRL
+            await merge_additions(engine, authority.issuer_id, authority.crl, [pem], now)
+        expiry = authority.certificate.not_valid_after_utc
+        await records.add_addition(CrlAddition(crl_scope=authority.crl_scope, pem=pem, ca_expiry=expiry))
+
+
+async def merge_additions(engine: Engine, issuer_id: str, crl: Crl, additions: Sequence[str], now: datetime) -> Crl:
+    """Return a CRL with the number and expiry of the engine's CRL, and with the entries of the additions as well."""
+    validity = min(max(crl.next_update - now, crl.lifetime / 2), crl.lifetime)  # this node's clock may be wrong
+    pem = crl.pem
+    for start in range(0, len(additions), _ADDITIONS_PER_MERGE):
+        request = {
+            "crl_number": crl.number,
+            "next_update": f"{max(1, round(validity.total_seconds()))}s",
+            "crls": [pem, *additions[start : start + _ADDITIONS_PER_MERGE]],
+        }
+        pem = (await engine.ask("POST", f"issuer/{issuer_id}/resign-crls", request))["crl"]
+    return await parse_crl(pem)

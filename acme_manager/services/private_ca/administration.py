@@ -1,0 +1,313 @@
+"""The use cases of private CAs: the trust bundle, revocation by serial number or PEM, and the rotation of roots."""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+
+import attrs
+import msgspec
+from cryptography import x509
+
+from acme_manager.domain import formats
+from acme_manager.domain.ca_hierarchy import Authority, is_issued_by, roots_of
+from acme_manager.domain.certificate import Certificate, StoredCertificate
+from acme_manager.domain.house_ca import newest_root
+from acme_manager.domain.operation import plain_serial
+from acme_manager.domain.pem_files import certificates_in
+from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
+from acme_manager.issuance.vault_pki import PkiIssuer
+from acme_manager.ports import Trust
+from acme_manager.services.base import Base
+from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.duties import Figures
+from acme_manager.services.issuers.house_ca import HouseCa, add_root, ending_lists, house_ca
+from acme_manager.services.private_ca.engine_ca import EngineCa
+from acme_manager.services.private_ca.publication import Published, stored_certificate
+from acme_manager.services.private_ca.recovery import RestoredRevocations
+from acme_manager.services.readiness import Findings
+from acme_manager.storage.pki import PkiEngine
+from acme_manager.structure import Bell
+
+_SERIAL = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
+_SET_UP_INTERVAL_SECONDS = 3600.0
+_RECONCILE_INTERVAL_SECONDS = 600.0
+_CRL_CHECK_INTERVAL_SECONDS = 60.0
+_OLDEST_CERTIFICATES_CHECKED = 50
+
+
+class Revoked(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate that the published CRL lists.
+
+    `serial` is in hex. `subject` is empty if only the serial number is known. `already_revoked` is true if the
+    certificate was revoked before this request.
+    """
+
+    serial: str
+    subject: str
+    already_revoked: bool
+
+
+def parse_serial(text: str, field: str) -> int:
+    """Parse a serial number in hex, as OpenSSL, browsers and Vault print it. Raises InvalidRequest."""
+    digits = plain_serial(text.strip().lower().removeprefix("serial=").replace("-", ""))
+    if not _SERIAL.fullmatch(digits):
+        raise InvalidRequest(f"'{field}' must be a serial number of up to 40 hex digits, such as 1f:a0:03", field)
+    return int(digits, 16)
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class PrivateCas:
+    """The private CAs, by the name of an issuer. Methods raise NotFound, Unavailable and IssuanceFailed.
+
+    Those that change something run on the leader.
+    """
+
+    _base: Base
+    _store: CertificateStore
+    _revocations: Revocations
+    _check_managed_certificates: Callable[[], None]  # has those renewed that a CRL lists
+    _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
+
+    def add_duties(self, engines: Callable[[str], PkiEngine]) -> None:
+        """Have the leader maintain the built-in CA and all CRLs, and have every node watch the CRLs."""
+        duties = self._base.duties
+        set_up_now = Bell()
+        reconcile_now = Bell()
+        duties.again += [set_up_now, reconcile_now]
+        self._set_up_built_in_ca = HouseCa(self._base, engines, after_set_up=reconcile_now.ring).run_once
+        duties.leading.every(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
+        duties.leading.every(_RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now)
+        duties.watch(_SET_UP_INTERVAL_SECONDS, "CRLs", partial(ending_lists, self._base), once_loaded=True)
+        duties.watch(_CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.crl_problems, once_loaded=True)
+
+    def get(self, issuer: str) -> EngineCa:
+        """Return the private CA behind an issuer."""
+        ca = self._by_issuer().get(issuer)
+        if ca is None:
+            raise NotFound(f"there is no issuer '{issuer}' with a private CA")
+        return ca
+
+    def _by_issuer(self) -> dict[str, EngineCa]:
+        cas = dict[str, EngineCa]()
+        for name in self._base.issuers.names():
+            issuer = self._base.issuers.get(name)
+            if isinstance(issuer, PkiIssuer) and isinstance(issuer.ca, EngineCa):
+                cas[name] = issuer.ca
+        return cas
+
+    async def reconcile(self) -> Figures:
+        """Make the CRLs of all engines agree with the copies of revoked certificates in storage."""
+        figures = Counter[str]()
+        for ca in dict.fromkeys(self._by_issuer().values()):
+            figures.update(await ca.reconcile())
+        return figures
+
+    async def crl_problems(self) -> Findings:
+        """Return the parts `crl ENGINE` of `/ready`, for the engines that have a problem."""
+        problems = {f"crl {ca.path}": await ca.crl_problem() for ca in dict.fromkeys(self._by_issuer().values())}
+        return {part: problem for part, problem in problems.items() if problem}
+
+    async def trust_bundle(self, issuer: str) -> Trust:
+        """Return the roots and CRLs for hosts. There is at least one root."""
+        ca = self.get(issuer)
+        published = await ca.published()
+        if published.trust.roots:
+            return published.trust
+        if any(authority.retired for authority in published.authorities):
+            problem = f"all roots of the PKI engine '{ca.path}' are revoked or retired"
+            advice = f"Create a root, and make it the default issuer: vault write {ca.path}/root/rotate/internal"
+        else:
+            problem = f"the PKI engine '{ca.path}' does not have its root certificate"
+            advice = f"Import the root: vault write {ca.path}/issuers/import/cert pem_bundle=@root.pem"
+        raise Unavailable(f"issuer '{issuer}' has no trust bundle, because {problem}. {advice}", 60.0)
+
+    async def revoke_pem(self, issuer: str, pem: str) -> Revoked:
+        """Revoke the first certificate in a PEM text. Also raises InvalidRequest."""
+        ca = self.get(issuer)
+        certificate = next(certificates_in(pem), None)
+        if certificate is None:
+            raise InvalidRequest("'certificate' must be a certificate in PEM", "certificate")
+        published = await ca.published()
+        _refuse_ca(published, certificate.serial_number, "certificate")
+        if published.issuer_of(certificate) is None:
+            signer = certificate.issuer.rfc4514_string()
+            message = f"the certificate was not signed by the CA of issuer '{issuer}'. It names the issuer {signer}"
+            raise InvalidRequest(message, "certificate")
+        return await self._revoke(ca, certificate, "certificate")
+
+    async def revoke_serial(self, issuer: str, text: str, *, force: bool) -> Revoked:
+        """Revoke the certificate with a serial number. Also raises InvalidRequest and Conflict.
+
+        Without `force`, a serial number that neither the engine nor the server knows is refused: it may be mistyped.
+        """
+        ca = self.get(issuer)
+        serial = parse_serial(text, "serial")
+        published = await ca.published()
+        _refuse_ca(published, serial, "serial")
+        certificate = await self._find(ca, published, serial)
+        if certificate is not None:
+            return await self._revoke(ca, certificate, "serial")
+        now = self._base.clock.now()
+        signers = [signer for signer in published.crl_signers if signer.certificate.not_valid_after_utc > now]
+        if not signers:
+            raise Conflict(f"the PKI engine '{ca.path}' has no valid CA that can sign a CRL")
+        unlisted = [signer for signer in signers if signer.crl and serial not in signer.crl.serials]
+        if unlisted and not force:
+            raise InvalidRequest(
+                f"neither the server nor the CA has a record of the serial number {serial:x}. Check it for typing "
+                "errors. If it is right, for example after a restore, set 'force' to revoke it anyway",
+                "force",
+            )
+        await self._base.ring.confirm()
+        for signer in unlisted:  # nothing tells which of them has issued the certificate
+            await ca.revoker.revoke_serials(signer, {serial: now})
+        await ca.records.announce_change()
+        return Revoked(serial=f"{serial:x}", subject="", already_revoked=not unlisted)
+
+    async def _find(self, ca: EngineCa, published: Published, serial: int) -> x509.Certificate | None:
+        """Return the certificate with a serial number from the engine or from storage."""
+        stored = await stored_certificate(ca.engine, serial)
+        if stored is not None:
+            return stored.certificate
+        digits = f"{serial:x}"
+        managed = self._base.state.certificates.each()
+        ids = [record.id async for record in managed if digits in f"{record.serial} {record.others}".lower()]
+        for version in await self._revocations.find(digits, ids):
+            certificate = next(certificates_in(version.stored.cert), None) if version.stored else None
+            if certificate is not None and published.issuer_of(certificate) is not None:
+                return certificate
+        return None
+
+    async def _revoke(self, ca: EngineCa, certificate: x509.Certificate, field: str) -> Revoked:
+        serial = f"{certificate.serial_number:x}"
+        expiry = certificate.not_valid_after_utc
+        if expiry <= self._base.clock.now():
+            message = f"certificate {serial} expired on {expiry:%Y-%m-%d %H:%M} UTC, so there is nothing to revoke"
+            raise InvalidRequest(message, field)
+        await self._base.ring.confirm()
+        managed = await self._managed_as_current(certificate)
+        if managed is None:
+            was_valid = await ca.revoke(certificate)
+        else:  # so that its agent generates a new key, and the certificate is renewed
+            was_valid = await self._revocations.revoker.revoke(managed)
+            self._check_managed_certificates()
+        return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
+
+    async def _managed_as_current(self, certificate: x509.Certificate) -> StoredCertificate | None:
+        """Return the record whose current version is this certificate, if its issuer is still configured."""
+        serial = f"{certificate.serial_number:x}"
+        issuers = self._by_issuer()
+        async for record in self._base.state.certificates.each():
+            if record.actual_issuer in issuers and plain_serial(record.serial) == serial:
+                stored, _ = await self._store.read_version(record.id)
+                if stored is not None and next(certificates_in(stored.cert), None) == certificate:
+                    return stored
+        return None
+
+    async def expired_among(self, issuer: str, serials: Collection[int]) -> Collection[int]:
+        """Return the serial numbers that have left the CRL because their certificates expired."""
+        ca = self.get(issuer)
+        await ca.published()
+        return await ca.recovery.expired_among(serials)
+
+    async def restore_revocations(self, issuer: str, crl: str) -> RestoredRevocations:
+        """Revoke what an earlier CRL (PEM) lists and the current CRL lacks. Also raises InvalidRequest, Conflict."""
+        ca = self.get(issuer)
+        await self._base.ring.confirm()
+        result = await ca.restore_from(crl)
+        if result.restored:
+            self._check_managed_certificates()
+        return result
+
+    async def add_root(self, issuer: str) -> None:
+        """Give the built-in CA a new root with an intermediate, which starts to sign in a week. Raises Conflict."""
+        ca = self.get(issuer)
+        if not ca.built_in:
+            command = f"vault write {ca.path}/root/rotate/internal"
+            raise Conflict(f"issuer '{issuer}' uses your own PKI engine. Create the root there: {command}")
+        await self._base.ring.confirm()
+        await add_root(self._base)
+        await self._publish_roots(ca)
+
+    async def retire_root(self, issuer: str, fingerprint: str, *, force: bool) -> Authority:
+        """Remove a root from the trust bundle for good, and return it. Also raises Conflict.
+
+        Without `force`, a root is refused while current certificates chain to it.
+        """
+        ca = self.get(issuer)
+        published = await ca.published()
+        wanted = fingerprint.lower().replace(":", "")
+        roots = [authority for authority in published.authorities if authority.is_root]
+        root = next((root for root in roots if root.fingerprint == wanted), None)
+        if root is None:
+            raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {wanted[:64]}")
+        if not root.retired:
+            if self._base.ring.format() < formats.RETIRED_ROOTS:
+                raise Conflict("retiring a root needs this release on all nodes: the others would still serve the root")
+            if ca.built_in:
+                await self._require_newer_root(published, root)
+            else:
+                _require_other_default(ca, published, root)
+            if not force:
+                await self._require_unused(ca, published, root)
+            await self._base.ring.confirm()
+            await ca.records.add_retired_root(root.certificate)
+        await self._publish_roots(ca)
+        return root
+
+    async def _publish_roots(self, ca: EngineCa) -> None:
+        if ca.built_in and self._set_up_built_in_ca:
+            await self._set_up_built_in_ca()
+        await ca.records.announce_change()
+
+    async def _require_newer_root(self, published: Published, root: Authority) -> None:
+        """Raise Conflict unless the built-in CA can go on signing under its newest root."""
+        bundle, _ = await house_ca(self._base.storage, self._base.prefix).get()
+        newest = newest_root(bundle or "")
+        intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
+        if newest == root.certificate or not any(is_issued_by(signer, newest) for signer in intermediates):
+            raise Conflict(f"the CA would have nothing to sign with after {root.name}. Create a new root first")
+
+    async def _require_unused(self, ca: EngineCa, published: Published, root: Authority) -> None:
+        """Raise Conflict if hosts would refuse a current certificate. If any is under an old root, the oldest are."""
+        issuers = {name for name, other in self._by_issuer().items() if other is ca}
+        managed = [record async for record in self._base.state.certificates.each() if record.actual_issuer in issuers]
+        for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
+            if await self._depends_on(record, published, root):
+                raise Conflict(
+                    f"hosts would refuse certificates that are in use under {root.name}, such as '{record.key}'. "
+                    "Renew them once the new root signs. If the root's key has leaked, set 'force' and renew afterwards"
+                )
+
+    async def _depends_on(self, record: Certificate, published: Published, root: Authority) -> bool:
+        stored, _ = await self._store.read_version(record.id)
+        certificate = next(certificates_in(stored.cert), None) if stored else None
+        if certificate is None or certificate.not_valid_after_utc <= self._base.clock.now():
+            return False
+        return _trusted_roots_of(certificate, published.authorities) == {root.certificate}
+
+
+def _trusted_roots_of(certificate: x509.Certificate, authorities: Sequence[Authority]) -> set[x509.Certificate]:
+    return roots_of(certificate, [authority.certificate for authority in authorities if not authority.retired])
+
+
+def _require_other_default(ca: EngineCa, published: Published, root: Authority) -> None:
+    """Raise Conflict if the operator's engine signs under a root."""
+    for default in (authority for authority in published.authorities if authority.is_default):
+        if _trusted_roots_of(default.certificate, published.authorities) == {root.certificate}:
+            raise Conflict(
+                f"the default issuer of the PKI engine '{ca.path}' signs under {root.name}. Make an issuer of another "
+                f"root the default first: vault write {ca.path}/root/replace default=ISSUER"
+            )
+
+
+def _refuse_ca(published: Published, serial: int, field: str) -> None:
+    for authority in published.authorities:
+        if authority.certificate.serial_number == serial:
+            message = f"{authority.name} is a certificate of the CA itself. To stop trusting it, retire its root"
+            raise InvalidRequest(message, field)

@@ -1,0 +1,130 @@
+"""The private CA in one PKI engine. All issuers that use the engine share it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+import trio
+from cryptography import x509
+
+from acme_manager.errors import Conflict, IssuanceFailed, Unavailable
+from acme_manager.issuance.pki_engine import Engine
+from acme_manager.ports import Clock, Trust
+from acme_manager.services.private_ca.publication import Publication, Published
+from acme_manager.services.private_ca.records import CaRecords
+from acme_manager.services.private_ca.recovery import Recovery, RestoredRevocations
+from acme_manager.services.private_ca.revoker import CaRevoker
+
+_ALERT_AT_SHARE_LEFT = 0.4  # of a CRL's lifetime; it should have been rebuilt at one half
+_LOST_ALERT_SECONDS = 3600.0  # agents send their CRL again at each run
+
+
+class EngineCa:
+    """Revokes, publishes and recovers for one engine. `built_in`: the server itself sets the engine up."""
+
+    def __init__(
+        self,
+        path: str,
+        engine: Engine,
+        records: CaRecords,
+        clock: Clock,
+        *,
+        storage_format: Callable[[], int],
+        built_in: bool,
+    ) -> None:
+        self.path = path
+        self.engine = engine
+        self.records = records
+        self.built_in = built_in
+        self._clock = clock
+        self._publication = Publication(engine, records, clock)
+        self.revoker = CaRevoker(
+            path=path,
+            engine=engine,
+            records=records,
+            publication=self._publication,
+            clock=clock,
+            storage_format=storage_format,
+        )
+        self.recovery = Recovery(
+            engine=engine, records=records, publication=self._publication, revoker=self.revoker, clock=clock
+        )
+        self._reconcile_error = ""
+        self._restore_error = ""
+        self._restore_error_until = 0.0
+
+    async def is_set_up(self) -> bool:
+        """Return whether the engine has its CAs. The built-in CA gets its roles after the last import of a CA."""
+        try:
+            await self.engine.ask("LIST", "roles" if self.built_in else "issuers")
+        except IssuanceFailed:
+            return False
+        return True
+
+    async def published(self) -> Published:
+        """Return the roots and the complete CRLs. Raises Unavailable and IssuanceFailed."""
+        if self.built_in and not await self.is_set_up():
+            raise Unavailable("the private CA is not set up yet. The leader does that within a minute of its start")
+        return await self.recovery.complete_publication()
+
+    async def trust(self) -> Trust:
+        """Return the roots and the complete CRLs in PEM. Raises Unavailable and IssuanceFailed."""
+        return (await self.published()).trust
+
+    async def revoke(self, certificate: x509.Certificate) -> bool:
+        """Revoke a certificate, and return whether it was valid until then. Raises Unavailable and IssuanceFailed."""
+        await self.published()  # while no CRL is published, no revocation can be complete
+        return await self.revoker.revoke(certificate)
+
+    async def restore_from(self, crl: str) -> RestoredRevocations:
+        """Call `Recovery.restore_from`, and raise an alert if revocations stay lost."""
+        await self.published()
+        try:
+            result = await self.recovery.restore_from(crl)
+        except (IssuanceFailed, Conflict) as error:
+            self._restore_error = f"an agent's CRL has revocations that a restore has lost, but {error}"
+            self._restore_error_until = trio.current_time() + _LOST_ALERT_SECONDS
+            raise
+        if result.restored:
+            self._restore_error = ""
+        return result
+
+    async def reconcile(self) -> Mapping[str, int]:
+        """Call `Recovery.reconcile`, and raise an alert if the engine refuses. Raises Unavailable."""
+        if not await self.is_set_up():  # the health check of the issuer reports that
+            return {}
+        try:
+            figures = await self.recovery.reconcile()
+        except IssuanceFailed as error:
+            self._reconcile_error = str(error)
+            return {}
+        self._reconcile_error = ""
+        return figures
+
+    async def crl_problem(self) -> str | None:
+        """Return why a CRL can't be built or is incomplete, or None. A rebuild that has failed is tried again."""
+        published = None
+        with suppress(IssuanceFailed, Unavailable):  # the causes are noted, or storage and issuer report them
+            if self._publication.rebuild_error:
+                await self.revoker.rebuild_and_publish()
+            published = await self._publication.read()
+        build_error = self._publication.rebuild_error or self._publication.merge_error
+        if build_error:
+            return f"the CRL can't be built, so hosts get no new revocations: {build_error}"
+        if self._reconcile_error:
+            return f"the CRL lacks revoked certificates: {self._reconcile_error}"
+        if self._restore_error and trio.current_time() < self._restore_error_until:
+            return self._restore_error
+        return self._overdue_crl(published) if published else None
+
+    def _overdue_crl(self, published: Published) -> str | None:
+        now = self._clock.now()
+        for ca in published.authorities:
+            if ca.crl and ca.crl.share_left(now) < _ALERT_AT_SHARE_LEFT:
+                return (
+                    f"the engine has not rebuilt the CRL of {ca.name}, which expires on "
+                    f"{ca.crl.next_update:%Y-%m-%d %H:%M} UTC. Allow 'read' on \"{self.path}/crl/rotate\" in the "
+                    "policy of the server's AppRole, and check the clocks"
+                )
+        return None

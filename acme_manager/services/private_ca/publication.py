@@ -1,0 +1,201 @@
+"""What hosts get from a PKI engine: its roots and its CRLs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+import msgspec
+import trio
+from cryptography import x509
+from msgspec.structs import replace
+
+from acme_manager.domain.ca_hierarchy import Authority, Crl, is_issued_by, to_pem
+from acme_manager.domain.house_ca import signs_lists
+from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable
+from acme_manager.issuance.pki_engine import Engine, format_serial
+from acme_manager.ports import Clock, Trust
+from acme_manager.services.private_ca.additions import merge_additions, parse_crl
+from acme_manager.services.private_ca.records import CaRecords
+from acme_manager.services.private_ca.shared_run import SharedRun
+
+CACHE_SECONDS = 60.0  # until changes are noticed that somebody has made directly in the engine
+_REBUILD_AT_SHARE_LEFT = 1 / 2  # by default, engines let their CRLs expire
+_MERGE_AGAIN_AT_SHARE_LEFT = 1 / 3
+
+
+class Published(msgspec.Struct, frozen=True, kw_only=True):
+    """The CAs of an engine with their CRLs, at one moment."""
+
+    authorities: Sequence[Authority]
+    trust: Trust
+
+    @property
+    def crl_signers(self) -> list[Authority]:
+        """The authorities that have a CRL. Of those that share a CRL, only one has it."""
+        return [ca for ca in self.authorities if ca.crl]
+
+    def issuer_of(self, certificate: x509.Certificate) -> Authority | None:
+        """Return the CA that has signed a certificate, or None if the engine does not have that CA."""
+        issuers = [ca for ca in self.authorities if is_issued_by(certificate, ca.certificate)]
+        return max(issuers, key=lambda ca: ca.crl is not None, default=None)
+
+    def lists_serial(self, serial: int) -> bool:
+        """Return whether any of the CRLs lists a serial number."""
+        return any(ca.crl and serial in ca.crl.serials for ca in self.authorities)
+
+    def lists(self, certificate: x509.Certificate) -> bool:
+        """Return whether the CRL of a certificate's CA lists the certificate.
+
+        If its CA was deleted, the engine lists the certificate in the CRL of the default issuer.
+        """
+        if not self.lists_serial(certificate.serial_number):
+            return False
+        issuer = self.issuer_of(certificate)
+        return issuer is None or (issuer.crl is not None and certificate.serial_number in issuer.crl.serials)
+
+
+class _CachedCrl(msgspec.Struct, frozen=True, kw_only=True):
+    """The CRL of an engine, the additions to it, and the result of merging them."""
+
+    engine_crl: Crl
+    additions: frozenset[str]
+    merged: Crl
+
+
+class Publication:
+    """Reads the roots and CRLs of an engine. Its methods raise Unavailable and IssuanceFailed.
+
+    `read` never returns what was current before a change that any node has announced.
+    """
+
+    def __init__(self, engine: Engine, records: CaRecords, clock: Clock) -> None:
+        self._engine = engine
+        self._records = records
+        self._clock = clock
+        self._cached: Published | None = None
+        self._cached_version = ""
+        self._cached_until = -math.inf
+        self._crls: dict[str, _CachedCrl] = {}  # by CRL scope
+        self.read = SharedRun(self._read_if_changed)  # shared, because the route that serves the result is public
+        self.rebuild_error = ""
+        """Why the engine has failed to rebuild its CRLs; empty after a rebuild has succeeded."""
+        self.merge_error = ""
+        """Why the engine has failed to merge the additions into a CRL."""
+
+    async def rebuild(self) -> None:
+        """Have the engine rebuild its CRLs. Lacking the permission is no error here: the engine may do so by itself."""
+        try:
+            await self._engine.ask("GET", "crl/rotate")
+        except AccountRefused:
+            return
+        except (IssuanceFailed, StorageUnavailable) as error:
+            self.rebuild_error = str(error)
+            raise
+        self.rebuild_error = ""
+
+    async def _read_if_changed(self) -> Published:
+        version = await self._records.version()
+        if self._cached is None or version != self._cached_version or trio.current_time() > self._cached_until:
+            self._cached = await self._read()
+            self._cached_version = version
+            self._cached_until = trio.current_time() + CACHE_SECONDS
+        return self._cached
+
+    async def _read(self) -> Published:
+        authorities, signers = await self._read_authorities()
+        crls = await self._read_engine_crls(signers)
+        if any(crl.share_left(self._clock.now()) < _REBUILD_AT_SHARE_LEFT for crl in crls.values()):
+            with suppress(IssuanceFailed, StorageUnavailable):  # the old CRL is better than none; this raises an alert
+                await self.rebuild()
+            crls = await self._read_engine_crls(signers)
+        self._crls = await self._with_additions(crls, signers)
+        merged = {signers[scope]: cached.merged for scope, cached in self._crls.items()}
+        authorities = [replace(ca, crl=merged.get(ca.issuer_id)) for ca in authorities]
+        roots = dict.fromkeys(to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
+        pems = [*await self._records.offline_root_crls(), *(crl.pem for crl in merged.values())]
+        trust = Trust(roots="".join(roots), revoked="".join(f"{pem}\n" for pem in pems))
+        return Published(authorities=authorities, trust=trust)
+
+    async def _read_authorities(self) -> tuple[list[Authority], dict[str, str]]:
+        """Return the CAs without their CRLs, and by CRL scope the ID of the issuer that signs the CRL."""
+        retired_roots = await self._records.retired_roots()
+        authorities = list[Authority]()
+        signers = dict[str, str]()
+        for issuer_id, listed in (await self._engine.ask("LIST", "issuers"))["key_info"].items():
+            issuer = await self._engine.ask("GET", f"issuer/{issuer_id}/json")
+            certificate = x509.load_pem_x509_certificate(issuer["certificate"].encode())
+            authority = Authority(issuer_id=issuer_id, certificate=certificate, is_default=listed["is_default"])
+            if authority.is_root and (certificate in retired_roots or await self._is_revoked(authority)):
+                authority = replace(authority, retired=True)
+            if listed.get("key_id") and signs_lists(certificate):
+                signers.setdefault(authority.crl_scope, issuer_id)
+            authorities.append(authority)
+        return authorities, signers
+
+    async def _is_revoked(self, root: Authority) -> bool:
+        """Return whether `issuer/:ref/revoke` was called for a root. No CRL lists a root.
+
+        For a root that the engine has generated, finding that out needs no permission.
+        """
+        stored = await stored_certificate(self._engine, root.certificate.serial_number)
+        if stored is not None and stored.certificate == root.certificate:
+            return stored.revoked
+        return bool((await self._engine.read_if_allowed(f"issuer/{root.issuer_id}")).get("revoked"))
+
+    async def _read_engine_crls(self, signers: Mapping[str, str]) -> dict[str, Crl]:
+        crls = dict[str, Crl]()
+        for scope, issuer_id in signers.items():
+            pem = (await self._engine.ask("GET", f"issuer/{issuer_id}/crl"))["crl"].strip()
+            cached = self._crls.get(scope)
+            if cached and cached.engine_crl.pem == pem:
+                crls[scope] = cached.engine_crl
+            elif pem:
+                crls[scope] = await parse_crl(pem)
+        return crls
+
+    async def _with_additions(self, crls: Mapping[str, Crl], signers: Mapping[str, str]) -> dict[str, _CachedCrl]:
+        all_additions = await self._records.additions()
+        now = self._clock.now()
+        result = dict[str, _CachedCrl]()
+        for scope, crl in crls.items():
+            additions = frozenset(addition.pem for addition in all_additions if addition.crl_scope == scope)
+            cached = self._crls.get(scope)
+            if not additions:
+                merged = crl
+            elif (
+                cached
+                and (cached.engine_crl.pem, cached.additions) == (crl.pem, additions)
+                and cached.merged.share_left(now) > _MERGE_AGAIN_AT_SHARE_LEFT
+            ):
+                merged = cached.merged  # new bytes would make hosts reload their services
+            else:
+                merged = await self._merge(signers[scope], crl, sorted(additions))
+            result[scope] = _CachedCrl(engine_crl=crl, additions=additions, merged=merged)
+        self.merge_error = ""
+        return result
+
+    async def _merge(self, issuer_id: str, crl: Crl, additions: Sequence[str]) -> Crl:
+        try:
+            return await merge_additions(self._engine, issuer_id, crl, additions, self._clock.now())
+        except IssuanceFailed as error:
+            self.merge_error = str(error)
+            raise
+
+
+class StoredInEngine(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate that an engine has stored."""
+
+    certificate: x509.Certificate
+    revoked: bool
+
+
+async def stored_certificate(engine: Engine, serial: int) -> StoredInEngine | None:
+    """Return the certificate with a serial number, or None if the engine has not stored it. Raises Unavailable."""
+    try:
+        stored = await engine.ask("GET", f"cert/{format_serial(serial)}")
+        certificate = x509.load_pem_x509_certificate(stored["certificate"].encode())
+    except (IssuanceFailed, KeyError, ValueError):
+        return None
+    return StoredInEngine(certificate=certificate, revoked=bool(stored.get("revocation_time")))

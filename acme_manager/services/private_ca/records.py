@@ -1,0 +1,174 @@
+"""What storage holds about private CAs beside their PKI engines. Backups include these records, but no engine."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from secrets import token_hex
+from typing import Generic, TypeVar
+
+import msgspec
+from cryptography import x509
+
+from acme_manager.domain.ca_hierarchy import is_crl_of, to_pem
+from acme_manager.domain.house_ca import REVOKED
+from acme_manager.errors import StaleVersion
+from acme_manager.ports import Storage
+from acme_manager.storage import keys
+from acme_manager.storage.records import Records
+from acme_manager.structure import together
+
+EXPIRED_SERIALS_KEPT = timedelta(days=90)
+"""How long the server can tell an agent that a serial number has left the CRL because its certificate expired."""
+MAX_CONCURRENCY = 8
+_SERIALS_PER_RECORD = 5000  # about 200 KiB
+
+T = TypeVar("T")
+
+
+class CrlAddition(msgspec.Struct, frozen=True, kw_only=True):
+    """Serial numbers that an engine can't revoke, because it has no certificates for them.
+
+    `pem` is a CRL of the CA with only these entries, which expired a second after it was signed. Nodes merge it into
+    the engine's CRL until the CA expires.
+    """
+
+    crl_scope: str
+    pem: str
+    ca_expiry: datetime
+
+
+class _ExpiredSerials(msgspec.Struct, frozen=True, kw_only=True):
+    serials: str  # in hex, separated by spaces: OpenBao limits the number of strings in a request
+    noticed_at: datetime
+
+
+class _Pem(msgspec.Struct, frozen=True):
+    pem: str
+
+
+class _Version(msgspec.Struct, frozen=True):
+    version: str
+
+
+class _ImmutableRecords(Generic[T]):
+    """A folder of records that never change, so that each is read only once."""
+
+    def __init__(self, records: Records[T]) -> None:
+        self._records = records
+        self._cached: dict[str, T] = {}
+
+    async def all(self) -> dict[str, T]:
+        """Return the records by path."""
+        records = self._records
+        paths = await records.storage.list(records.kind.at(records.prefix))
+        found = {path: self._cached[path] for path in paths if path in self._cached}
+        unread = [path for path in paths if path not in found]
+        results = await together(records.at, unread, at_once=MAX_CONCURRENCY)
+        for path, (record, _) in zip(unread, results, strict=True):
+            if record is not None:
+                found[path] = record
+        self._cached = found
+        return found
+
+    async def add(self, record: T) -> None:
+        """Store a new record."""
+        await self._records.put(record, token_hex(8), expected=0)
+
+
+class CaRecords:
+    """The records of all private CAs. All methods raise StorageUnavailable and StorageDenied."""
+
+    def __init__(self, storage: Storage, prefix: str) -> None:
+        self._storage = storage
+        self._prefix = prefix
+        self._revoked = Records(storage, prefix, keys.HOUSE_REVOKED, _Pem)
+        self._built_in_ca = Records(storage, prefix, keys.HOUSE_CA, _Pem)
+        self._retired = Records(storage, prefix, keys.CA_RETIRED_ROOTS, _Pem)
+        self._version = Records(storage, prefix, keys.CA_VERSION, _Version)
+        self._additions = _ImmutableRecords(Records(storage, prefix, keys.CA_CRL_ADDITION, CrlAddition))
+        self._expired = _ImmutableRecords(Records(storage, prefix, keys.CA_EXPIRED_SERIALS, _ExpiredSerials))
+
+    async def version(self) -> str:
+        """Return a token that changes whenever a node has changed a CRL or the roots."""
+        record, _ = await self._version.get()
+        return record.version if record else ""
+
+    async def announce_change(self) -> None:
+        """Make every node read the roots and CRLs again before it serves them."""
+        with suppress(StaleVersion):  # somebody has just written another token, which has the same effect
+            await self._version.put(_Version(token_hex(8)))
+
+    async def revoked_serials(self) -> set[int]:
+        """Return the serial numbers of the revoked certificates that storage has a copy of."""
+        serials = set[int]()
+        for path in await self._storage.list(keys.HOUSE_REVOKED.at(self._prefix)):
+            with suppress(ValueError):
+                serials.add(int(path.rpartition("/")[2], 16))
+        return serials
+
+    async def revoked_certificate(self, serial: int) -> x509.Certificate | None:
+        """Return the copy of a revoked certificate, or None if there is no readable copy."""
+        record, _ = await self._revoked.get(f"{serial:x}")
+        try:
+            return x509.load_pem_x509_certificate(record.pem.encode()) if record else None
+        except ValueError:
+            return None
+
+    async def add_revoked(self, certificate: x509.Certificate) -> None:
+        """Keep a copy of a revoked certificate, with which a new engine can revoke it again."""
+        with suppress(StaleVersion):  # the copy exists
+            await self._revoked.put(_Pem(to_pem(certificate)), f"{certificate.serial_number:x}", expected=0)
+
+    async def expired_serials(self) -> set[int]:
+        """Return the serial numbers that have left a CRL because their certificates expired."""
+        records = await self._expired.all()
+        return {int(serial, 16) for record in records.values() for serial in record.serials.split()}
+
+    async def add_expired(self, serials: Sequence[int], now: datetime) -> None:
+        """Replace the copies of expired certificates by their serial numbers."""
+        for start in range(0, len(serials), _SERIALS_PER_RECORD):
+            names = [f"{serial:x}" for serial in serials[start : start + _SERIALS_PER_RECORD]]
+            await self._expired.add(_ExpiredSerials(serials=" ".join(names), noticed_at=now))
+            await together(self._revoked.forget, names, at_once=MAX_CONCURRENCY)
+
+    async def additions(self) -> Collection[CrlAddition]:
+        """Return the additions to all CRLs."""
+        return (await self._additions.all()).values()
+
+    async def add_addition(self, addition: CrlAddition) -> None:
+        """Store an addition to a CRL."""
+        await self._additions.add(addition)
+
+    async def remove_obsolete(self, now: datetime) -> None:
+        """Remove old lists of expired serial numbers, and the additions of expired CAs."""
+        for path, expired in (await self._expired.all()).items():
+            if expired.noticed_at + EXPIRED_SERIALS_KEPT < now:
+                await self._storage.purge(path)
+        for path, addition in (await self._additions.all()).items():
+            if addition.ca_expiry < now:
+                await self._storage.purge(path)
+
+    async def retired_roots(self) -> list[x509.Certificate]:
+        """Return the roots that an administrator has retired."""
+        record, _ = await self._retired.get()
+        return x509.load_pem_x509_certificates(record.pem.encode()) if record else []
+
+    async def add_retired_root(self, root: x509.Certificate) -> None:
+        """Mark a root as retired. Also raises StaleVersion."""
+        record, version = await self._retired.get()
+        earlier = record.pem if record else ""
+        await self._retired.put(_Pem(earlier + to_pem(root)), expected=version)
+
+    async def offline_root_crls(self) -> list[str]:
+        """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of retired roots."""
+        record, _ = await self._built_in_ca.get()
+        crls = REVOKED.findall(record.pem if record else "")
+        retired = await self.retired_roots() if crls else []
+        return [pem.strip() for pem in crls if not _is_crl_of_any(pem, retired)]
+
+
+def _is_crl_of_any(pem: str, roots: Sequence[x509.Certificate]) -> bool:
+    crl = x509.load_pem_x509_crl(pem.encode())
+    return any(is_crl_of(crl, root) for root in roots)

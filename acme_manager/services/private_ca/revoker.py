@@ -1,0 +1,144 @@
+"""Revocation in a PKI engine. A revocation is complete only when the published CRL lists the certificate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime, timedelta
+
+import attrs
+from cryptography import x509
+
+from acme_manager.domain import formats
+from acme_manager.domain.ca_hierarchy import Authority, to_pem
+from acme_manager.errors import AccountRefused, Conflict, IssuanceFailed, RevocationFailed
+from acme_manager.issuance.pki_engine import Engine
+from acme_manager.ports import Clock
+from acme_manager.services.private_ca.additions import store_additions
+from acme_manager.services.private_ca.publication import Publication, Published, stored_certificate
+from acme_manager.services.private_ca.records import MAX_CONCURRENCY, CaRecords
+from acme_manager.services.private_ca.shared_run import SharedRun
+from acme_manager.structure import included, together
+
+_EXPIRY_MARGIN = timedelta(minutes=1)  # the engine does not revoke a certificate that is about to expire by its clock
+
+
+@attrs.define(eq=False)
+class _Request:
+    """A certificate that waits for the next rebuild of the CRL, and what the engine has answered."""
+
+    certificate: x509.Certificate
+    sent: bool = False
+    was_valid: bool = False
+    expired: bool = False  # by the engine's clock
+    error: IssuanceFailed | None = None
+
+
+class CaRevoker:
+    """Revokes certificates of one engine. Its methods raise RevocationFailed, IssuanceFailed and Unavailable.
+
+    Concurrent revocations share one rebuild of the CRL, which takes seconds if the CRL is long.
+    """
+
+    def __init__(
+        self,
+        *,
+        path: str,
+        engine: Engine,
+        records: CaRecords,
+        publication: Publication,
+        clock: Clock,
+        storage_format: Callable[[], int],
+    ) -> None:
+        self._path = path
+        self._engine = engine
+        self._records = records
+        self._publication = publication
+        self._clock = clock
+        self._storage_format = storage_format
+        self._waiting: list[_Request] = []
+        self._publish = SharedRun(self._revoke_waiting)
+
+    async def revoke(self, certificate: x509.Certificate) -> bool:
+        """Revoke a certificate, and return whether it was valid until then."""
+        if certificate.not_valid_after_utc <= self._clock.passed():
+            return False
+        request = _Request(certificate)
+        if (await self._publication.read()).lists(certificate):
+            await self._records.announce_change()  # an earlier attempt may have ended before it told the other nodes
+        else:
+            with included(request, self._waiting):
+                published = await self._publish()
+            if request.error:
+                raise RevocationFailed(f"certificate {certificate.serial_number:x} was not revoked: {request.error}")
+            if request.expired and certificate.not_valid_after_utc <= self._clock.now() + _EXPIRY_MARGIN:
+                return False
+            if not published.lists(certificate):
+                raise self._not_listed(request, published)
+        await self._records.add_revoked(certificate)
+        return request.was_valid
+
+    async def revoke_again(self, certificates: Sequence[x509.Certificate]) -> Published:
+        """Revoke many certificates with one rebuild, and return what is then published. The engine may refuse some."""
+        await together(self._send, [_Request(certificate) for certificate in certificates], at_once=MAX_CONCURRENCY)
+        return await self.rebuild_and_publish()
+
+    async def revoke_serials(self, authority: Authority, entries: Mapping[int, datetime]) -> None:
+        """Add serial numbers that the engine has no certificates for to the CRL of a CA. Also raises Conflict."""
+        if self._storage_format() < formats.CRL_ADDITIONS:
+            raise Conflict("revoking a serial number without its certificate needs this release on all nodes")
+        try:
+            await store_additions(self._engine, self._records, authority, entries, self._clock.now())
+        except AccountRefused as error:
+            paths = f'"{self._path}/issuer/+/sign-revocation-list" and "{self._path}/issuer/+/resign-crls"'
+            raise RevocationFailed(
+                f"the PKI engine '{self._path}' has no certificate with the serial number {next(iter(entries)):x}, "
+                f"and the server may not add serial numbers to the CRL. Allow 'update' on {paths} in the policy of "
+                "the server's AppRole, or revoke the certificate by its PEM"
+            ) from error
+        except IssuanceFailed as error:
+            raise RevocationFailed(f"the CRL of {authority.name} can't be extended: {error}") from error
+        published = await self.rebuild_and_publish()
+        listed = [ca.crl.serials for ca in published.authorities if ca.crl and ca.crl_scope == authority.crl_scope]
+        if not listed or not entries.keys() <= listed[0]:
+            raise RevocationFailed(f"the CRL of {authority.name} does not list the serial numbers yet. Try again")
+
+    async def rebuild_and_publish(self) -> Published:
+        """Have the engine rebuild its CRLs, make all nodes serve them, and return them."""
+        try:
+            await self._publication.rebuild()
+        except IssuanceFailed as error:
+            raise RevocationFailed(f"the PKI engine '{self._path}' can't build its CRL: {error}") from error
+        await self._records.announce_change()
+        return await self._publication.read()
+
+    async def _revoke_waiting(self) -> Published:
+        requests = list(self._waiting)
+        await together(self._send, [request for request in requests if not request.sent], at_once=MAX_CONCURRENCY)
+        if all(request.error or request.expired for request in requests):
+            return await self._publication.read()
+        return await self.rebuild_and_publish()
+
+    async def _send(self, request: _Request) -> None:
+        stored = await stored_certificate(self._engine, request.certificate.serial_number)
+        if stored is None or not stored.revoked:
+            try:  # by PEM, which also works for a role with `no_store`, and in a new engine after a restore
+                answer = await self._engine.ask("POST", "revoke", {"certificate": to_pem(request.certificate)})
+            except IssuanceFailed as error:
+                request.error = error
+            else:
+                request.was_valid = bool(answer.get("revocation_time"))
+                request.expired = not request.was_valid
+        request.sent = True
+
+    def _not_listed(self, request: _Request, published: Published) -> RevocationFailed:
+        issuer = published.issuer_of(request.certificate)
+        if request.expired:
+            reason = "the PKI engine considers it expired. Correct the clock of the storage, and try again"
+        elif issuer is not None and issuer.crl is None:
+            reason = f"the PKI engine can't sign a CRL for {issuer.name}. That CA needs its key, and keyUsage cRLSign"
+        else:
+            reason = (
+                f"the PKI engine has not rebuilt the CRL. Allow 'read' on \"{self._path}/crl/rotate\" in the policy of "
+                f"the server's AppRole, check that {self._path}/config/crl has disable=false, and try again"
+            )
+        return RevocationFailed(f"certificate {request.certificate.serial_number:x} is not in the CRL: {reason}")
