@@ -36,6 +36,7 @@ PAGE = list(blocks("docs/client-certificates.md"))
 SET_UP = next(one.text for one in PAGE if "secrets enable" in one.text)
 ANOTHER_ROOT = next(one.text for one in PAGE if "root/rotate" in one.text)
 ISSUERS = next(yaml.safe_load(one.text)["issuer"] for one in PAGE if one.text.startswith("issuer:"))
+GRANTS = ["*", *ISSUERS]  # the issuers of the manual are restricted
 
 
 async def run(commands: str, bao: OpenBao, folder: Path) -> None:
@@ -89,7 +90,10 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
             {"client_flag": False, "key_type": "any", "allow_any_name": True, "require_cn": False, "no_store": True},
         )
         options = {"issuers": issuers, "sections": {"acme_server": acme}}
-        async with node(tmp_path, bao=bao, **options) as running, running.client() as client:
+        async with (
+            node(tmp_path, bao=bao, **options) as running,
+            running.client(await running.new_token(issuers=GRANTS)) as client,
+        ):
             wanted = {"issuer": "house-clients", "domain": "billing.example.com", "days": 2}
             with case("without the right"):
                 answers = await client.post("/api/v1/certificate", json=wanted), await client.get("/api/v1/issuers")
@@ -139,7 +143,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
 
 async def order_with_clients(running: Node, folder: Path) -> None:
     """certbot and lego get certificates of the house, for clients, and prove nothing."""
-    root, token = folder / "root.pem", await running.new_token("web", domains=["*.example.com"])
+    root, token = folder / "root.pem", await running.new_token("web", domains=["*.example.com"], issuers=GRANTS)
     async with running.client(token) as client:
         key = (await client.post("/api/v1/token/self/acme-key")).raise_for_status().json()
         root.write_text((await client.get("/api/v1/issuers/servers/root.crt")).text)
