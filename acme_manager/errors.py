@@ -247,6 +247,19 @@ class NameNotAllowed(Denied):
         self.name = name
 
 
+class ApprovalRequired(NameNotAllowed):
+    """A name is protected by another team, which has not approved it."""
+
+
+class ApprovalPending(ApprovalRequired):
+    """The same, after approval requests were sent. `ids` are theirs; `new_names` had no pending request before."""
+
+    def __init__(self, message: str, name: str, *, ids: Sequence[str], new_names: Sequence[str]) -> None:
+        super().__init__(message, name)
+        self.ids = ids
+        self.new_names = new_names
+
+
 class RateLimited(AcmeManagerError):
     """Too many requests."""
 

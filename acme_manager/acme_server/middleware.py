@@ -28,6 +28,7 @@ from acme_manager.domain.encoded import from_json
 from acme_manager.domain.go_json import encode
 from acme_manager.errors import (
     AcmeManagerError,
+    ApprovalPending,
     NoQuorum,
     NotFound,
     NotLeader,
@@ -146,6 +147,10 @@ def _refusing(handler: Handler) -> Handler:
     async def answer(**arguments: Any) -> Response:
         try:
             return await handler(**arguments)
+        except ApprovalPending as pending:
+            response = _refused(problem_of(pending))
+            current_request().note_pending_approval(pending)
+            return response
         except AcmeManagerError as error:
             return _refused(problem_of(error))
         except trio.TooSlowError:

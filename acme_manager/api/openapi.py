@@ -33,6 +33,8 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 _ATTRIBUTE = "acme_manager_operation"
 _SIZED = (CertificateParams, RenewParams, TokenParams, OperationParams)
 _REQUIRED = {CertificateParams: ["domain", "issuer"], TokenParams: ["username", "scope"], Report: ["host"]}
+_OLD_TEAM_FIELDS = ("guards", "agreed", "most_certificates", "orders_a_week")
+_DEPRECATED_FIELDS = {"TeamAnswer": _OLD_TEAM_FIELDS, "TeamParams": _OLD_TEAM_FIELDS}  # by the name of the schema
 _EXAMPLES = {  # without one, Swagger UI fills in every field there is
     CertificateParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
     RenewParams: {"domain": "www.example.com", "issuer": "letsencrypt"},
@@ -76,7 +78,9 @@ class describe:  # noqa: N801 it is used as a decorator
         body: type[attrs.AttrsInstance] | None = None,
         form: type[msgspec.Struct] | None = None,
         query: type[msgspec.Struct] | None = None,
+        deprecated: bool = False,
     ) -> None:
+        self.deprecated = deprecated
         self.answers, self.body, self.form, self.query = answers, body, form, query
         self.security = (security,) if isinstance(security, str) else security
         self.problems = sorted({*problems, *((429,) if API_KEY in self.security else ())})  # after many wrong keys
@@ -107,6 +111,7 @@ def document(app: Quart) -> dict[str, Any]:
         components.get(shape.__name__, {})["required"] = required
     for shape, example in _EXAMPLES.items():
         components.get(shape.__name__, {})["example"] = example
+    _mark_deprecated_fields(components)
     for shape in _SIZED:
         _add_limits(shape, components.get(shape.__name__, {}).get("properties", {}))
     for component in components.values():
@@ -165,6 +170,8 @@ class _Builder(msgspec.Struct, frozen=True):
             | {str(status): self._problem(status) for status in operation.problems},
             "security": [{scheme: []} for scheme in operation.security],
         }
+        if operation.deprecated:
+            built["deprecated"] = True
         sent = {"application/json": operation.body, "application/x-www-form-urlencoded": operation.form}
         content = {kind: {"schema": self.schemas[shape]} for kind, shape in sent.items() if shape is not None}
         if content:
@@ -193,6 +200,12 @@ class _Builder(msgspec.Struct, frozen=True):
 
 def _parameter(name: str, description: str, **schema: Any) -> dict[str, Any]:
     return {"name": name, "in": "query", "description": description, "schema": schema}
+
+
+def _mark_deprecated_fields(components: Mapping[str, Any]) -> None:
+    for schema_name in _DEPRECATED_FIELDS.keys() & components.keys():
+        for field_name in _DEPRECATED_FIELDS[schema_name]:
+            components[schema_name]["properties"][field_name]["deprecated"] = True
 
 
 def _add_limits(shape: type[attrs.AttrsInstance], properties: dict[str, Any]) -> None:

@@ -105,6 +105,7 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         "name-not-allowed",
         "This name or issuer is not allowed",
         "Ask an administrator to allow it.",
+        "With `pending_approvals`, the request waits for approval: repeat it once `/api/v1/approvals` shows that.",
     ),
     errors.Denied: ProblemKind(403, "denied", "You may not do this", "Use a token that is allowed to."),
     errors.CertificateNotFound: ProblemKind(

@@ -39,7 +39,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `type` is the address of an explanation. `complaints` lists every invalid field, `changes` the fields that somebody
     else has changed, and `issuer_problem` is the CA's own response. `error`, `err`, `owner`, `issuer`, `domain` and
-    `name` are for older clients.
+    `name` are for older clients. `pending_approvals` has the IDs of the approval requests that the request waits for.
     """
 
     type: str
@@ -56,6 +56,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     complaints: tuple[dict[str, str], ...] = ()
     changes: tuple[dict[str, str], ...] = ()
     issuer_problem: dict[str, Any] = {}
+    pending_approvals: tuple[str, ...] = ()
 
 
 def problem_response(error: BaseException, request: ApiRequest) -> Response:
@@ -67,6 +68,8 @@ def problem_response(error: BaseException, request: ApiRequest) -> Response:
     detail = without_credentials(_detail(error, kind, request), request, services().tokens)
     # A caller who isn't authenticated may have sent anything, so none of it is logged.
     request.failure = kind.title if isinstance(error, errors.NotAuthenticated) else detail
+    if isinstance(error, errors.ApprovalPending):
+        request.note_pending_approval(error)
     document = {
         "type": f"/problems/{kind.slug}",
         "title": kind.title,
@@ -115,6 +118,8 @@ def _context(request: ApiRequest, detail: str) -> dict[str, str]:
 def _extras(error: BaseException, request: ApiRequest) -> dict[str, Any]:
     if isinstance(error, errors.InvalidRequest):
         return {"complaints": list(_complaints(error.complaints, in_body=request.method in {"POST", "PUT"}))}
+    if isinstance(error, errors.ApprovalPending):
+        return {"pending_approvals": list(error.ids)}
     if isinstance(error, errors.Outdated):
         return {"changes": [{"field": one.field, "now": one.now} for one in error.changes]}
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None:

@@ -17,7 +17,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.domain.throttle import address_in
 from acme_manager.domain.token import split_bearer
-from acme_manager.errors import NotAuthenticated
+from acme_manager.errors import ApprovalPending, NotAuthenticated
 from acme_manager.ports import Cluster
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.assembly import Services
@@ -109,6 +109,16 @@ class ApiRequest(TrioRequest):
     def note_change(self, words: str) -> None:
         """Have the audit log say what the request changes."""
         self.changed = words
+
+    def note_pending_approval(self, pending: ApprovalPending, *, always: bool = False) -> None:
+        """Have the audit log record an approval request instead of a refusal.
+
+        Programs retry until they have the approval, so a retry is only recorded with `always`.
+        """
+        self.action = "approval.request" if pending.new_names or always else None
+        self.changed = " ".join(pending.new_names or [pending.name])
+        self.begun = True
+        self.failure = ""
 
 
 def current_request() -> ApiRequest:

@@ -237,6 +237,8 @@ _CERTIFICATE, _OWNER, _TOKEN, _OPERATION, _ACCOUNT = (
     "ID of the operation",
     "ID of the account",
 )
+_APPROVAL = "the requesting owner and the name"
+_APPROVAL_DETAIL = "the issuer and the previous status"
 _SELECTION = "what is done, and to how many certificates"
 
 EVENTS: Mapping[str, AuditEvent] = {
@@ -269,9 +271,13 @@ EVENTS: Mapping[str, AuditEvent] = {
     "token.revoke": AuditEvent("Revoked a token", _TOKEN, "its owner and purpose"),
     "token.expire": AuditEvent("Removed an expired token", _TOKEN),
     "token.acme_key": AuditEvent("Looked at an ACME key", _TOKEN),
-    "team.change": AuditEvent("Changed what a team may have", _OWNER, "what has changed"),
-    "team.remove": AuditEvent("Lifted the limits of a team", _OWNER, "what they were"),
-    "team.answer": AuditEvent("Answered whether an owner may have a name", "the owner and the name", "yes or no"),
+    "team.change": AuditEvent("Created or edited a team", _OWNER, "what has changed"),
+    "team.remove": AuditEvent("Deleted a team", _OWNER, "its settings"),
+    "team.answer": AuditEvent("Answered an approval request", _APPROVAL, "yes or no"),
+    "approval.request": AuditEvent("Requested approval", _CERTIFICATE, "the protected names"),
+    "approval.approve": AuditEvent("Approved a request", _APPROVAL, _APPROVAL_DETAIL),
+    "approval.deny": AuditEvent("Denied a request", _APPROVAL, _APPROVAL_DETAIL),
+    "approval.withdraw": AuditEvent("Withdrew a request or an approval", _APPROVAL, _APPROVAL_DETAIL),
     "acme_account.create": AuditEvent(
         "Registered an ACME client", "`token` and its ID; ID of the account if it waits for approval"
     ),

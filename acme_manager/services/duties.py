@@ -283,6 +283,8 @@ class Duties:
         """What begins with the term itself, which it is called with."""
         self.upkeep: list[Callable[[], Awaitable[None]]] = []
         """What removes old entries from the shared map: the leader calls it hourly."""
+        self.loaders: list[Callable[[], Awaitable[None]]] = []
+        """What a new leader reads from storage before it takes orders, and again after storage was rolled back."""
         self.kept: list[str] = []
         """Prefixes of entries of the shared map that outlive the whole cluster (services/leader/reconciler.py)."""
         self.always.run(self.leading.worker(_UPKEEP_INTERVAL, "map upkeep", self._tidy))

@@ -208,7 +208,7 @@ def submitted(
                 for name, values in form.fields.items():
                     services().tokens.refuse_credentials(values, name)
                 response = await serve_on_leader(work)
-                current_request().begun = response.headers.get("Location", "").rpartition("said=")[2] in BEGUN
+                current_request().begun |= response.headers.get("Location", "").rpartition("said=")[2] in BEGUN
                 return response
             except (AcmeManagerError, trio.TooSlowError) as error:
                 current_request().failure = str(error)

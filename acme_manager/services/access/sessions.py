@@ -178,6 +178,11 @@ class Sessions:
             return None
         return None if session in self.ended else session
 
+    def could_log_in_again(self, session: Session) -> bool:
+        """Return True if the API key, token or team membership behind a session still stands, whatever its age."""
+        ground = self._ground_of(session)
+        return ground is not None and short_hash(ground) == session.ground
+
     def token_of(self, session: Session) -> Token | None:
         """Return the token that the user logged in with, in its current state."""
         return self._state.tokens.get(session.token_id) if session.token_id else None

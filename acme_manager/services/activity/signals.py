@@ -24,8 +24,8 @@ from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.state import State
 from acme_manager.structure import Gently, Waits
 
-CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT = TOPICS = (
-    "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit",
+CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, APPROVALS = TOPICS = (
+    "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit", "approvals",
 )  # fmt: skip
 
 _GLANCE = 1.0  # seconds between two checks of what does not report changes itself
@@ -69,6 +69,8 @@ class Signals:
                 stack.enter_context(listed.watched_by(partial(self._note, topic, _EVERYBODY)))
             for prefix, topic in (("attempt/", ATTEMPTS), ("report/", REPORTS)):
                 stack.enter_context(watch(prefix, self._below(prefix, topic)))
+            for prefix in ("approval/", "asked/", "queued-request/"):
+                stack.enter_context(watch(prefix, lambda _key, _value: self._note(APPROVALS, _EVERYBODY)))
             stack.enter_context(watch("audit/", lambda _key, _value: self._note(AUDIT, _EVERYBODY)))
             stack.enter_context(watch("member/", self._told_by_member))
             yield

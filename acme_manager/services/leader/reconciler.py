@@ -89,7 +89,7 @@ class Reconciler:
 
         Return whether every secret has been read; otherwise most are from a picture, and have yet to be compared.
         """
-        for load in (self.picture.begin, self.operations.load, self.teams.load):
+        for load in (self.picture.begin, self.operations.load, self.teams.load, *self.base.duties.loaders):
             await _retry_forever(load)
         open_orders = await _retry_forever(self.issuing.open_orders.read)
         await _retry_forever(self.lifecycle.removal.resume_deletions)
@@ -156,7 +156,8 @@ class Reconciler:
         began = trio.current_time()
         behind, known = await self.base.ring.storage.is_behind(), dict[str, set[str]]()
         if behind:
-            await self.teams.load()
+            for load in (self.teams.load, *self.base.duties.loaders):
+                await load()
             await self.picture.discard()
             there = {"certificate": self.base.state.certificates.keys(), "token": self.base.state.tokens.keys()}
             known = {kind: set(ones) for kind, ones in there.items()}
