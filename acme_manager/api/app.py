@@ -25,6 +25,7 @@ from acme_manager.api import (
     audit,
     certificates,
     cluster,
+    crls,
     emergencies,
     issuers,
     operations,
@@ -40,7 +41,7 @@ from acme_manager.api.capacity import Capacity, Shares
 from acme_manager.api.forward import EXTENSION, REFUSED, Forwarder
 from acme_manager.api.observe import Observer, note_plain, note_request, request_id
 from acme_manager.api.problems import problem_response
-from acme_manager.api.request import CHALLENGES, HOP, NEEDS_TLS, NO_ROOM, ApiRequest, current_request, is_browser
+from acme_manager.api.request import HOP, NEEDS_TLS, NO_ROOM, PATHS_WITHOUT_TLS, ApiRequest, current_request, is_browser
 from acme_manager.config.model import Flags
 from acme_manager.domain.pasted import refuse_private_keys
 from acme_manager.domain.sizes import BODY, CRL_BODY
@@ -65,6 +66,7 @@ _ROUTES = (
     cluster.resync_routes,
     reports.invitation_routes,
     issuers.routes,
+    crls.routes,
     private_ca.routes,
     system.forecast_routes,
     issuers.rate_limit_routes,
@@ -215,7 +217,7 @@ class Api(QuartTrio):
         query = unquote_plus(request.query_string.decode("latin-1"))
         # The log-in page has another address in its own: what was encoded there was encoded twice.
         refuse_private_keys((request.path, query, unquote_plus(query)), "address")
-        if request.is_marked(NEEDS_TLS) and not request.path.startswith(CHALLENGES):
+        if request.is_marked(NEEDS_TLS) and not request.path.startswith(PATHS_WITHOUT_TLS):
             return lead_to_https(request)
         if request.is_marked(NO_ROOM) and sends_token():
             raise Busy("this node has too many connections")

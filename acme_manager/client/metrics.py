@@ -20,6 +20,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
+from acme_manager.client.crl_metrics import CrlMetrics
 from acme_manager.client.flags import ClientFlags
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.labels import split_labels
@@ -118,6 +119,7 @@ class ClientMetrics:
         )
         self.programs = PluginMetrics(registry)
         self.storage = StorageMetrics(registry)
+        self.crls = CrlMetrics(registry)
         self.listed = _Listed(now)
         registry.register(self.listed)
 

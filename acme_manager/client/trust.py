@@ -61,6 +61,7 @@ class TrustFiles:
                 self._failed_issuers.add(issuer)
             problems += [f"{trust_name(issuer)}: {reason}" for reason in reasons]
         crls = most_urgent_by_issuer(await installed_crls(common.certificate_dir))
+        tools.metrics.crls.show(crls)
         for crl in crls:
             if warning := expiry_warning(crl, tools.clock.now()):
                 problems.append(f"{trust_name(crl.issuer)}: {warning}")
@@ -168,7 +169,7 @@ def _changed_files(files: Mapping[Path, str]) -> Mapping[Path, str]:
     return {path: text for path, text in files.items() if not (path.is_file() and read(path) == text)}
 
 
-def _write_files(files: Mapping[Path, str], folder_mode: int) -> None:
+def _write_files(files: Mapping[Path, str], folder_mode: int | None) -> None:
     """Write files that everybody can read who may enter the folder."""
     for path, text in files.items():
         make_folder(path.parent, folder_mode)

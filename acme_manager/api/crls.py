@@ -1,0 +1,30 @@
+"""`/crl/`: the CRL distribution points of the private CA."""
+
+from __future__ import annotations
+
+from quart import Blueprint, Response
+
+from acme_manager.api.answers import TRANSFER
+from acme_manager.api.openapi import File, describe
+from acme_manager.api.request import services
+from acme_manager.domain.crl_location import CRL_PATH
+from acme_manager.services.issuers.published_crls import find_crl
+
+routes = Blueprint("crls", __name__)
+
+_CACHE_SECONDS = 60
+
+
+@routes.get(f"{CRL_PATH}<key_id>.crl")
+@describe({200: File}, security=(), problems=(404, 502, 503))
+async def download_crl(key_id: str) -> Response:
+    """Download a CRL of a private CA.
+
+    Returns the certificate revocation list, in DER, of the CA whose subject key identifier is `key_id` (hexadecimal).
+    Certificates name this URL as their CRL distribution point. A CRL is signed, so it is also served without TLS.
+    """
+    crl = await find_crl(services().issuers, key_id)
+    headers = {"Cache-Control": f"max-age={_CACHE_SECONDS}"}
+    response = Response(crl, headers=headers, content_type="application/pkix-crl")
+    response.timeout = TRANSFER
+    return response
