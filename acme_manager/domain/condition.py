@@ -6,7 +6,7 @@ The rules are in judging.py.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import product
 from typing import Any
@@ -179,6 +179,8 @@ class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
     disclosed: bool = False  # whether they may because somebody has pasted it into a request
     host_key: bool = False  # whether its host made that, not the server
     hosts: Mapping[HostUse, Sequence[str]] = {}  # their names, by how they use it
+    predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
+    never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
     attempt: Attempt | None = None  # the latest one, unless it succeeded
 
     @property
@@ -204,12 +206,20 @@ class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def settled(self) -> datetime | None:
-        """When its hosts should have installed it."""
-        return None if self.life is None else self.life.start + self.grace
+        """When its hosts should have installed it. The grace period ends when a served predecessor expires."""
+        if self.life is None:
+            return None
+        grace_end = self.life.start + self.grace
+        return grace_end if self.predecessor_end is None else min(grace_end, self.predecessor_end)
 
     @property
     def predecessor_gone(self) -> datetime | None:
-        """When its predecessor has expired too, if that was renewed at the start of a similar window."""
+        """When its predecessor has expired too, if that was renewed at the start of a similar window.
+
+        If hosts have reported the expiry, that counts instead.
+        """
+        if self.predecessor_end is not None:
+            return self.predecessor_end
         if self.life is None or self.plan is None:
             return None
         return self.life.start + (self.life.end - min(max(self.plan.start, self.life.start), self.life.end))

@@ -172,10 +172,12 @@ def _behind(facts: ConditionFacts, now: datetime) -> Condition | None:
     behind = {use: names for use, names in facts.hosts.items() if facts.is_behind(use, now)}
     if not behind:
         return None
-    old = [name for use, names in behind.items() if use.old for name in names]
-    others = behind.get(HostUse.NOT_SERVED, ())
+    old = [name for use, names in behind.items() if use.old for name in names if name not in facts.never_delivered]
+    others = [*behind.get(HostUse.NOT_SERVED, ()), *facts.never_delivered]
+    expired = facts.predecessor_end is not None and facts.predecessor_end <= now
     sentences = (
         f"The old one is served by {listed(old)}." if old else "",
+        f"A served certificate expired on {facts.predecessor_end:%Y-%m-%d %H:%M} UTC." if expired else "",
         f"It is not served by {listed(others)}." if others else "",
     )
     return Condition(

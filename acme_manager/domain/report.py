@@ -76,6 +76,11 @@ class Installed:
     unseen: str = ""
     listed: bool = False
 
+    @property
+    def never_delivered(self) -> bool:
+        """Whether this is a destination that has neither received nor served any version of the certificate."""
+        return not self.fingerprint and not (self.served is not None and self.served.shown)
+
     def key(self, owner: str) -> str:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
@@ -213,7 +218,7 @@ def _without_time(installed: Installed) -> tuple[object, ...]:
 class HostUse(enum.StrEnum):
     """What a host does with a certificate, worst first."""
 
-    REFUSED = "refused"  # an old one is there, since the delivery of the current one has failed
+    REFUSED = "refused"  # the delivery of the current certificate has failed
     OLD_SERVED = "old_served"  # the current one is installed, but a service shows another
     NOT_INSTALLED = "not_installed"  # an old one is
     NOT_SERVED = "not_served"  # its service shows none, or one for other names

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Mapping, Sequence
-from datetime import datetime
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 from sys import intern
 from typing import Any
 
@@ -20,13 +20,16 @@ from acme_manager.domain.audit import safe_text
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.encoded import b64
 from acme_manager.domain.keys import encryption
+from acme_manager.domain.names import names_at_once
 from acme_manager.domain.pem_files import certificates_in, leaves_in
 from acme_manager.domain.report import LONGEST_NAMES
+from acme_manager.domain.verification import CertificateFacts, closest_match, replaces, shares_name
 from acme_manager.errors import InvalidRequest
 from acme_manager.pki_files import PkiFile, PkiFileError
 
 DAY = 86400  # seconds
 AGENT = "agent on {}"  # what a host's agent is called, as a source
+_LATEST_TIMESTAMP = 253402214400  # 9999-12-31
 _FADES = 30 * DAY
 WEB_UI = "web UI"  # the reporter of files that people upload
 _REPEATED = frozenset({"owner", "by", "reporter", "issuer", "encryption", "program", "place"})
@@ -232,18 +235,47 @@ class Left(msgspec.Struct, frozen=True, kw_only=True):
     until: int
 
 
+def successor_of(sighting: Sighting, candidates: Iterable[Certificate]) -> Certificate | None:
+    """Return the managed certificate that replaces a discovered certificate; None if a name has no successor.
+
+    Names may have been added, or spread over several certificates. A wildcard alone is no successor: it covers the
+    certificates of printers and appliances too, and these still need an owner.
+    """
+    discovered = _facts(sighting.names.split(","), sighting.encryption, sighting.begins)
+    records = {record.key: record for record in candidates}
+    managed = {
+        key: _facts(names_at_once(record.domain, record.san), record.encryption, record.issued_at // 1000)
+        for key, record in records.items()
+    }
+    successors = {}
+    for name in discovered.names:
+        for_name = {key: facts for key, facts in managed.items() if replaces(facts, discovered, name)}
+        if not for_name:
+            return None
+        successors |= for_name
+    closest = closest_match(discovered, successors)
+    return records[closest] if shares_name(successors[closest], discovered) else None
+
+
+def _facts(names: Iterable[str], key_type: str, begins: int) -> CertificateFacts:
+    """Return the facts that succession depends on. It depends neither on identity nor on expiry."""
+    start = datetime.fromtimestamp(min(max(begins, 0), _LATEST_TIMESTAMP), UTC)
+    return CertificateFacts(b"", "", frozenset(names), key_type, begins=start, ends=start)
+
+
 def judge(
     seen: Sequence[Sighting], same: Certificate | None, newer: Certificate | None, left: Left | None, now: int
 ) -> Verdict:
     """Return what a certificate is, by all that was seen of it.
 
-    `same` is the record that it exists because of; `newer` one that has taken its place, as it is for the same names.
+    `same` is the record that it exists because of; `newer` is its successor (`successor_of`).
     What a log has needs more proof: anybody can get a certificate, but not have our hosts show it.
     """
     served = [one.seen for one in seen if one.served]
     ours = same or (newer if served or not any(one.logged for one in seen) else None)
     if ours is not None:
         current = same is not None and same.serial.lower().lstrip("0") == seen[0].serial
-        late = max(served, default=0) > ours.issued_at // 1000 + DAY  # hosts take a while to get a new one
+        grace_end = min(ours.issued_at // 1000 + DAY, seen[0].ends)  # hosts get a day, unless it expires earlier
+        late = bool(served) and max(served) > grace_end
         return Verdict.OLD if late and not current else Verdict.OURS
     return Verdict.KNOWN if left is not None and left.until > now else Verdict.UNKNOWN

@@ -44,7 +44,7 @@ CONDITIONS: Mapping[Code, tuple[Tone, str]] = {
     Code.RENEWING: (Tone.BUSY, "In progress"),
     Code.ARRIVING: (Tone.BUSY, "On its way"),
     Code.ISSUED: (Tone.QUIET, "Issued"),
-    Code.UNSEEN: (Tone.QUIET, "Not seen"),
+    Code.UNSEEN: (Tone.QUIET, "Not verified"),
     Code.FINE: (Tone.GOOD, "Served"),
 }
 """The label of each condition, and its tone where many certificates are counted together."""
@@ -53,7 +53,7 @@ USES: Mapping[HostUse, str] = {
     **dict.fromkeys((HostUse.REFUSED, HostUse.OLD_SERVED, HostUse.NOT_INSTALLED), "Old one served"),
     HostUse.NOT_SERVED: "Not served",
     HostUse.DELETED: "Deleted, but served",
-    **dict.fromkeys((HostUse.UNSEEN, HostUse.INSTALLED), "Not seen"),
+    **dict.fromkeys((HostUse.UNSEEN, HostUse.INSTALLED), "Not verified"),
     HostUse.ARRIVING: "On its way",
     HostUse.GONE: "Deleted",
     HostUse.CURRENT: "Served",

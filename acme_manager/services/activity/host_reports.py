@@ -231,6 +231,24 @@ class Reports:
                 found[self.use_of(host, installed, certificate)].append(host.report.host)
         return found
 
+    def predecessor_end(self, certificate: Certificate) -> datetime | None:
+        """Return the earliest expiry of the predecessors that hosts serve instead of a certificate, if reported."""
+        ends = (installed.served.end for _, installed in self._lagging(certificate) if installed.served is not None)
+        return min(filter(None, ends), default=None)
+
+    def never_delivered(self, certificate: Certificate) -> Sequence[str]:
+        """Return the destinations where the first delivery of a certificate has failed."""
+        return [
+            host.report.host
+            for host, installed in self._lagging(certificate)
+            if installed.never_delivered and self.use_of(host, installed, certificate) is HostUse.REFUSED
+        ]
+
+    def _lagging(self, certificate: Certificate) -> Iterator[tuple[HostReport, Installed]]:
+        for host, installed in self.of(certificate.id):
+            if not self.is_silent(host, (installed,)) and self.use_of(host, installed, certificate).old:
+                yield host, installed
+
     def use_of(self, host: HostReport, installed: Installed, certificate: Certificate) -> HostUse:
         """Return how a host uses a certificate: one with an old one installed can't show the current one."""
         served, delivered = installed.served, host.report.redelivers or not installed.check  # which only agents look at

@@ -173,6 +173,8 @@ class CurrentRows:
     def facts_of(self, certificate: Certificate, now: datetime) -> ConditionFacts:
         """Return what the condition of a certificate follows from."""
         demands = self.state.demands_on(certificate)
+        hosts = _HERE if is_own(certificate) else self.reports.uses(certificate)
+        lagging = any(use.old for use in hosts)
         return ConditionFacts(
             life=life_of(certificate),
             plan=self.plans.readable_plan(certificate, now),
@@ -184,7 +186,9 @@ class CurrentRows:
             revoked=bool(certificate.revoked_at),
             disclosed=self.state.disclosed(certificate),
             host_key=bool(certificate.csr),
-            hosts=_HERE if is_own(certificate) else self.reports.uses(certificate),
+            hosts=hosts,
+            predecessor_end=self.reports.predecessor_end(certificate) if lagging else None,
+            never_delivered=self.reports.never_delivered(certificate) if lagging else (),
             attempt=self.attempts.get(certificate.id.key),
         )
 

@@ -42,6 +42,13 @@ class HostCertificate(msgspec.Struct, frozen=True, kw_only=True):
     tone: Tone
     until: datetime | None = None
 
+    @property
+    def shown_as(self) -> HostUse:
+        """The state to display. A destination whose first delivery failed serves no outdated certificate."""
+        if self.use is HostUse.REFUSED and self.installed.never_delivered:
+            return HostUse.NOT_SERVED
+        return self.use
+
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """A host by its last report, with the worst of its certificates first."""
@@ -212,10 +219,9 @@ class Hosts:
             if use is HostUse.CURRENT:
                 tone, until = (Tone.GOOD, None) if life is None or life.end > now else (Tone.BAD, life.end)
             if use.wrong:
-                facts = ConditionFacts(life=life, plan=self.plans.readable_plan(known, now))
-                tone, until = facts.tone_of_hosts(now), served.end if served and use.old else None
-                if until is not None:
-                    tone = Tone.BAD if until <= now else Tone.WARN
+                until = served.end if served and use.old else None
+                facts = ConditionFacts(life=life, plan=self.plans.readable_plan(known, now), predecessor_end=until)
+                tone = facts.tone_of_hosts(now)
                 if not facts.is_behind(use, now):
                     use, tone, until = HostUse.ARRIVING, Tone.BUSY, facts.settled
         elif served is not None and shows_deleted(self.state, self.reports, host, installed):

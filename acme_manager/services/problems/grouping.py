@@ -177,7 +177,7 @@ def without_names(sentence: str, names: Iterable[str]) -> str:
     return _NUMBER.sub("#", sentence)
 
 
-SILENT, UNSEEN = "silent", "not seen"  # find these hosts on their page
+SILENT, UNSEEN = "silent", "not verified"  # find these hosts on their page
 _SOURCES = 10
 _REASONS = 3  # in one problem; their page has all
 
@@ -210,7 +210,7 @@ def host_troubles(hosts: Sequence[Host], forecast: Forecast = NOTHING) -> list[T
 
 def _behind(hosts: Sequence[Host], forecast: Forecast) -> Trouble:
     first, alone = hosts[0], len(hosts) == 1
-    old = sum(one.use.old for one in first.wrong)
+    old = sum(one.shown_as.old for one in first.wrong)
     if old:
         does = "serves" if alone else "serve"
         what = "an old certificate" if old == 1 else f"{old} old certificates"

@@ -36,7 +36,9 @@ from acme_manager.domain.sighting import (
     read_sighting,
     short,
     source_of,
+    successor_of,
 )
+from acme_manager.domain.verification import wildcard_for
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.services.base import Base
 from acme_manager.services.duties import Loop, saved_at_the_end
@@ -116,7 +118,7 @@ class Sightings:
         ring, certificates = self.base.ring, self.base.state.certificates
         self._seen = SharedTable(Entries(ring, _PREFIX, read_sighting))
         self._left = SharedTable(Entries(ring, _LEFT, Left))
-        self._names = Index(certificates, lambda one: (hash(frozenset(names_at_once(one.domain, one.san))),))
+        self._names = Index(certificates, lambda certificate: tuple(map(hash, _names_of(certificate))))
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -281,8 +283,10 @@ class Sightings:
         same = (one for one in self.base.state.serials.find(first.serial) if not _names_of(one).isdisjoint(names))
         known, newer = next(same, None), None
         if known is None:
-            alike = (one for one in self._names.find(hash(frozenset(names))) if one.issued_at // 1000 > first.begins)
-            newer = next(alike, None)
+            covering = {*names, *map(wildcard_for, names)}
+            newer = successor_of(
+                first, (record for name in sorted(covering) for record in self._names.find(hash(name)))
+            )
         left = self._left.get(first.subject) if len(self._left) else None
         verdict = judge(seen, known, newer, left, now)
         ours = known or newer if verdict in {Verdict.OURS, Verdict.OLD} else None

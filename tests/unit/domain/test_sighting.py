@@ -20,6 +20,7 @@ from acme_manager.domain.sighting import (
     safe_names,
     short,
     source_of,
+    successor_of,
 )
 from acme_manager.errors import InvalidRequest
 from acme_manager.pki_files import PkiFile
@@ -62,6 +63,34 @@ def test_what_it_is_follows_from_where_it_was_seen_and_what_we_have(
     where: dict[str, str], same: Certificate | None, newer: Certificate | None, left: Left | None, verdict: str
 ) -> None:
     assert judge([seen(**where)], same, newer, left, NOW) == verdict
+
+
+def test_expired_certificate_in_use_has_no_grace_period() -> None:
+    now = int(END.timestamp()) + 60
+    just_issued = ours("99", now - 30)
+    assert judge([seen(now, **AT)], None, just_issued, None, now) == "old"
+    assert judge([seen(now - 120, **AT)], None, just_issued, None, now) == "ours", "it was valid when it was seen"
+
+
+@pytest.mark.parametrize(
+    ("discovered", "managed", "successor"),
+    [
+        ("a.example.com", ["a.example.com"], "a.example.com"),
+        ("a.example.com", ["b.example.com,a.example.com"], "b.example.com"),  # a name was added
+        ("a.example.com,b.example.com", ["a.example.com", "*.example.com"], "a.example.com"),
+        ("example.com,www.example.com", ["example.com,*.example.com"], "example.com"),
+        ("a.example.com,b.example.com", ["a.example.com"], None),  # nobody manages b
+        ("printer.example.com", ["*.example.com"], None),
+        ("*.example.com", ["a.example.com"], None),
+    ],
+)
+def test_successor_must_cover_every_name(discovered: str, managed: list[str], successor: str | None) -> None:
+    sighting = replace(seen(**AT), names=discovered)
+    records = [replace(RENEWED, domain=names.partition(",")[0], san=names.partition(",")[2]) for names in managed]
+    found = successor_of(sighting, records)
+    assert (found and found.domain) == successor
+    older = [replace(record, issued_at=(sighting.begins - 1) * 1000) for record in records]
+    assert successor_of(sighting, older) is None
 
 
 def test_it_is_forgotten_when_nobody_sees_it_any_more_or_its_end_has_come() -> None:

@@ -105,6 +105,31 @@ async def test_a_delivery_that_has_failed_is_a_problem_at_once_and_one_that_nobo
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
 
 
+async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: Shelf) -> None:
+    never_delivered = attrs.evolve(has("a.example", served=Served(why="the import was refused")), fingerprint="")
+    shelf.report("alice", "fw", never_delivered)
+    with shelf.catalogue.following():
+        (alert,) = host_troubles(await hosts(shelf).wrong(EVERYTHING))
+        condition = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
+    assert alert.title == "fw does not serve a certificate"
+    assert entry_of("refused").advice in alert.detail
+    assert condition.sentence == "It is not served by fw."
+
+
+async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expires(shelf: Shelf) -> None:
+    shelf.keep(certificate("a.example", age=0))
+    served = Served(ok=True, serial="1", not_after=(shelf.clock.now() + DAY / 96).isoformat())
+    shelf.report("alice", "lb-1", has("a.example", "before", served))
+    with shelf.catalogue.following():
+        assert await hosts(shelf).wrong(EVERYTHING) == []
+        assert (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition.tone is Tone.BUSY
+        shelf.clock.at += DAY / 96
+        (host,) = await hosts(shelf).wrong(EVERYTHING)
+        condition = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
+    assert (host.tone, condition.tone) == (Tone.BAD, Tone.BAD)
+    assert "expired on" in condition.sentence
+
+
 async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: Shelf) -> None:
     until = milliseconds(shelf.clock.now() + DAY)
     shelf.keep(replace(certificate("a.example"), acme_account="certbot", others=f"a1:1:{until}"))
