@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import structlog
 from cryptography import x509
 
 from acme_manager.domain.crl_location import crl_url
 from acme_manager.domain.house_ca import signs_lists
+from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import Engine
+
+_log = structlog.get_logger(__name__)
 
 _COMMON = {
     # Tokens and teams limit the names, so the roles don't.
@@ -44,5 +48,11 @@ async def set_distribution_point(engine: Engine, issuer_id: str, base_url: str) 
     urls = [crl_url(base_url, certificate)] if base_url and signs_lists(certificate) else []
     if (issuer.get("crl_distribution_points") or []) == urls:
         return
-    unchanged = {setting: issuer[setting] for setting in ("issuer_name", "usage", "leaf_not_after_behavior")}
-    await engine.ask("POST", f"issuer/{issuer_id}", {**unchanged, "crl_distribution_points": urls})
+    # The request resets the settings that it leaves out, and the engine refuses an empty name.
+    unchanged = {name: issuer[name] for name in ("issuer_name", "usage", "leaf_not_after_behavior") if issuer.get(name)}
+    try:
+        await engine.ask("POST", f"issuer/{issuer_id}", {**unchanged, "crl_distribution_points": urls})
+    except IssuanceFailed as error:  # the CA must go on signing
+        _log.warning(
+            "the CRL distribution point was not set: check common.crl_base_url", url=base_url, error=str(error)
+        )
