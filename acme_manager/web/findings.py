@@ -11,7 +11,7 @@ from quart import Blueprint, Response
 
 from acme_manager.api.answers import answer_list
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.certificate import Access, Certificate, CertificateId
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.installation import entry_lines, entry_of
 from acme_manager.domain.keys import key_type_for
@@ -149,14 +149,16 @@ async def finding(viewer: Viewer, form: Form, error: BaseException | None) -> Re
         entry=entry_lines(entry_of(wanted)) if any(it.file for it in one.seen) else "",
         typed=form,
         until=form["until"] or f"{services().clock.now() + _YEAR:%Y-%m-%d}",
-        may_leave=viewer.may(Scope.UPDATE) and viewer.session and not (one.ours or one.partly),
+        may_leave=viewer.may(Scope.UPDATE) and viewer.session and not (one.ours or one.partly or one.protected_by),
     )
 
 
 @finding.submitted("finding.leave")
 async def leave(viewer: Viewer, form: Form) -> Response:
     """Note that a certificate is known."""
-    one = await services().sightings.get(viewer.read_access, form["id"])
+    is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
+    access = Access(viewer.owner, viewer.names) if is_member else viewer.read_access
+    one = await services().sightings.get(access, form["id"])
     request, until = current_request(), moment(form["until"], UTC)
     request.audited = one.about.names
     viewer.require(Scope.UPDATE, viewer.owner, one.about.names)

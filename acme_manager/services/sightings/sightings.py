@@ -6,7 +6,6 @@ change. Nothing but what people are told depends on them.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -22,7 +21,6 @@ from msgspec.structs import replace
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import Access, Certificate
 from acme_manager.domain.names import names_at_once, zone_of
-from acme_manager.domain.patterns import Patterns
 from acme_manager.domain.sighting import (
     AGENT,
     DAY,
@@ -43,6 +41,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.services.base import Base
 from acme_manager.services.duties import Loop, saved_at_the_end
 from acme_manager.services.shared import Entries, Index, SharedTable
+from acme_manager.services.sightings.ownership import OwnedNames, protecting_teams
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
 from acme_manager.structure import Checkpoints, Gently, aside
@@ -53,7 +52,6 @@ _MOST, _LARGEST = 50_000, 10_000_000  # sightings of an owner's sources, and cha
 _MOST_OF_ALL = 2  # times as many are kept of all owners
 _MOST_CHANGES = 4 * _MOST  # a day
 _MOST_LEFT = 1000
-_PATTERN = re.compile(r"[*?\[]")
 _PARTS = 1024  # records in storage
 _LATE, _SOON = 14 * DAY, 5  # before its end, and in this part of its life, a certificate should have been replaced
 _MOST_TOLD = 1000  # certificates to look for their owners
@@ -62,7 +60,8 @@ _MOST_TOLD = 1000  # certificates to look for their owners
 class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A certificate with all places where it was seen. `ours` is the key of the record that it belongs to.
 
-    `partly`: it has names that are not those of whoever looks at it.
+    `partly`: it has names that are not those of whoever looks at it. `protected_by` are other teams that protect
+    one of its names.
     """
 
     verdict: Verdict
@@ -70,6 +69,7 @@ class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     ours: str = ""
     left: Left | None = None
     partly: bool = False
+    protected_by: Sequence[str] = ()
 
     @property
     def about(self) -> Sighting:
@@ -194,6 +194,9 @@ class Sightings:
 
     async def leave(self, certificate: SeenCertificate, why: str, by: str, until: int) -> None:
         """As the leader, have nobody told of a certificate, and of those that replace it. Raises InvalidRequest."""
+        if certificate.protected_by:
+            teams = ", ".join(f"'{team}'" for team in certificate.protected_by)
+            raise InvalidRequest(f"a name is protected by {teams}: ask that team or an administrator to do this", "why")
         if certificate.partly:
             raise InvalidRequest("it has names of others, who have to say that", "why")
         if not why or until <= self._now():
@@ -232,7 +235,7 @@ class Sightings:
     async def find(self, access: Access) -> Sequence[SeenCertificate]:
         """Return what is visible, unknown ones first: for an owner, what has its names, or what its sources have seen.
 
-        Of the latter, only its own places. Whoever sees only some certificates of an owner sees what has their names.
+        Of the latter, only its own places. A limited token sees only those of the owner's that its patterns cover.
         """
         await self.look()
         return await self._seen_by(access, self._rows)
@@ -248,7 +251,9 @@ class Sightings:
         """Return what a certificate is at this moment: our own may have changed since somebody has looked at all."""
         now = self._judge(one.seen, self._now())
         sees = access.owner is None or now.ours.startswith(f"{access.owner}/")
-        return replace(now, ours=now.ours if sees else "", partly=one.partly)
+        teams = dict(self.base.state.teams.items())
+        protected_by = () if access.owner is None else protecting_teams(teams, access.owner, one.names)
+        return replace(now, ours=now.ours if sees else "", partly=one.partly, protected_by=protected_by)
 
     def news(self, mine: Callable[[str], bool] | None) -> News:
         """Return what the owners that are `mine` should know, or an administrator."""
@@ -295,18 +300,19 @@ class Sightings:
     async def _seen_by(self, access: Access, rows: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
         if (owner := access.owner) is None:
             return rows
-        names, found = set(self.base.state.team(owner).names), list[SeenCertificate]()
+        certificate_names = set[str]()
         async for certificate in Gently(self.base.state.certificates.of(owner)):
-            names |= _names_of(certificate)
-        patterns = Patterns(one for one in names if _PATTERN.search(one))
+            certificate_names |= _names_of(certificate)
+        owned = OwnedNames(self.base.state.team(owner), certificate_names)
+        found = list[SeenCertificate]()
         async for row in Gently(rows):
-            if access.limited:
-                main, *others = row.names
-                own = [access.covers(Certificate(owner=owner, domain=main, san=",".join(others)))]
-            else:
-                own = [one in names or (patterns.effort > 0 and patterns.cover(one)) for one in row.names]
-            if seen := row.seen if any(own) else [one for one in row.seen if one.owner == owner and not access.limited]:
-                found.append(replace(row, seen=seen, partly=not all(own)))
+            main, *others = row.names
+            if access.limited and not access.covers(Certificate(owner=owner, domain=main, san=",".join(others))):
+                continue
+            is_owned = [name in owned for name in row.names]
+            seen = row.seen if any(is_owned) else [sighting for sighting in row.seen if sighting.owner == owner]
+            if seen:
+                found.append(replace(row, seen=seen, partly=not all(is_owned)))
         return found
 
     async def tell(self) -> None:

@@ -259,3 +259,25 @@ async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
         await world.tokens.revoke(first)  # the host is enrolled again
         await seen.take("alice", told("agent on web-1", complete=True), reporter=second)
         assert await states(seen) == {"b.example": ("unknown", 1)}
+
+
+async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_a_protected_name() -> None:
+    async with seeing() as (world, seen, _):
+        await world.services.teams.put("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
+        world.state.publish(certificate("*.example.com", "shop"))
+        names = ("www.example.com", "vault.example.com", "db.pay.example.com")
+        await seen.take("ops", told("nmap", *((made(name, name), f"{name}:443") for name in names)))
+        for access in (Access("shop"), Access("shop", ("*",))):
+            assert set(await states(seen, access)) == {"www.example.com", "vault.example.com"}
+        assert await states(seen, Access("eve", ("*",))) == {}, "a pattern never widens what an owner sees"
+
+        async def ignore(access: Access, name: str) -> None:
+            (row,) = [row for row in await seen.find(access) if row.names == [name]]
+            await seen.leave(await seen.get(access, row.about.certificate), "known", "somebody", 2**33)
+
+        with pytest.raises(InvalidRequest, match="protected by 'pay'"):
+            await ignore(Access("shop"), "vault.example.com")
+        await ignore(Access("shop"), "www.example.com")
+        await ignore(Access("pay"), "vault.example.com")
+        await ignore(EVERYTHING, "db.pay.example.com")
+        assert {verdict for verdict, _ in (await states(seen)).values()} == {"known"}

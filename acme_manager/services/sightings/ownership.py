@@ -1,0 +1,37 @@
+"""Which discovered names belong to an owner, and who may ignore a discovered certificate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+
+from acme_manager.domain.patterns import Patterns
+from acme_manager.domain.team import Team
+
+
+class OwnedNames:
+    """The names of one owner: those that its team may use or protects, and those that its certificates are valid for.
+
+    The `*` of a team's pattern matches any number of labels. The `*` of a certificate matches exactly one.
+    """
+
+    def __init__(self, team: Team, certificate_names: AbstractSet[str]) -> None:
+        self._patterns = Patterns((*team.names, *team.guards))
+        self._has_patterns = bool(team.names or team.guards)
+        self._certificate_names = certificate_names
+
+    def __contains__(self, name: str) -> bool:
+        wildcard = f"*.{name.partition('.')[2]}"
+        if name in self._certificate_names or wildcard in self._certificate_names:
+            return True
+        return self._has_patterns and self._patterns.cover(name)
+
+
+def protecting_teams(teams: Mapping[str, Team], owner: str, names: Iterable[str]) -> list[str]:
+    """Return the other teams that protect one of these names, unless the owner's team protects that name too."""
+    found = set[str]()
+    for name in names:
+        protectors = {team_name for team_name, team in teams.items() if team.has_a_say(name)}
+        if owner not in protectors:
+            found |= protectors
+    return sorted(found)
