@@ -18,6 +18,7 @@ from tests.unit.web.test_isolation import SECRETS, snapshot
 KEY = {"X-API-Key": "looks"}
 FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
+    *("token-rotate", "host-lock-out"),
     *("operation-new", "operation-abort", "team"),
 }
 
