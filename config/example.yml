@@ -44,6 +44,9 @@ common:
   # Note in the audit log who fetches private keys from the API. Default: false.
   # audit_key_reads: false
 
+  # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/dane.md). Default: true.
+  # tlsa_check: true
+
   # Where clients download the CRLs of the private CA (docs/client-certificates.md). Default: ui.external_url.
   # crl_base_url: http://acme.example.com:8989
 

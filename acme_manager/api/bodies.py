@@ -169,13 +169,15 @@ def _readers(shape: type[attrs.AttrsInstance]) -> Mapping[str, Reader]:
 
 
 def _reader(hint: Any) -> Reader:
-    """Return the reader for a simple type, `Shape | None` (an object) or `tuple[Shape, ...]` (a list of objects)."""
+    """Return the reader for a simple type, `Type | None` or `tuple[Shape, ...]` (a list of objects)."""
     if hint in _READERS:
         simple = _READERS[hint]
         return lambda value, _where: simple(value)
     shape = typing.get_args(hint)[0]
     if typing.get_origin(hint) is tuple:
         return functools.partial(_read_objects, shape)
+    if shape in _READERS:
+        return _reader(shape)
     return functools.partial(_read_object, shape)
 
 

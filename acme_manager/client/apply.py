@@ -29,7 +29,7 @@ from acme_manager.client.record.record import PAUSES, Delivery, KnownCertificate
 from acme_manager.client.server.manager import KeyRefused, ManagerRefused, OrderFailed, as_requested, params_of
 from acme_manager.client.server.report import listed_elsewhere
 from acme_manager.client.tools import Tools
-from acme_manager.domain.certificate import EDITED, Certificate, StoredCertificate
+from acme_manager.domain.certificate import AGENT_EDITS, Certificate, StoredCertificate
 from acme_manager.domain.chain import Parts
 from acme_manager.domain.keys import describe, fingerprint
 from acme_manager.domain.noted import waits
@@ -195,7 +195,7 @@ class StepRunner:
     async def _change(self, step: PlannedStep) -> None:
         wanted, present = _wanted(step), step.present
         assert present is not None
-        facts = {name: getattr(wanted, name) for name in EDITED}
+        facts = {name: getattr(wanted, name) for name in AGENT_EDITS}
         stored = await self.tools.manager.update(params_of(present, csr=present.csr, **facts))
         if step.identity in self.tools.state_file.record:
             await self.tools.state_file.amend(step.identity, asked=wish_of(self.tools.config.common, wanted))

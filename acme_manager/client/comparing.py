@@ -9,7 +9,7 @@ import attrs
 
 from acme_manager.client.config.model import CommonSection, WantedCertificate
 from acme_manager.client.record.record import KnownCertificate
-from acme_manager.domain.certificate import ASKED_FOR, EDITED, MADE_OF, Certificate, StoredCertificate
+from acme_manager.domain.certificate import AGENT_EDITS, AGENT_SETTINGS, MADE_OF, Certificate, StoredCertificate
 from acme_manager.domain.keys import describe, fingerprint
 from acme_manager.domain.names import names_in
 from acme_manager.domain.noted import is_ahead
@@ -19,20 +19,22 @@ DEFAULT_KEY_TYPE = "ec256"
 
 def differences(common: CommonSection, wanted: WantedCertificate, present: Certificate) -> list[str]:
     """Return the fields in which the server's certificate is not what the configuration asks for."""
-    edited = [name for name in EDITED if getattr(wanted, name) != getattr(present, name)]
+    edited = [name for name in AGENT_EDITS if getattr(wanted, name) != getattr(present, name)]
     return [*remade_for(common, wanted, present), *edited]
 
 
 def wish_of(common: CommonSection, wanted: WantedCertificate) -> str:
     """Return something that is another once the configuration asks for another certificate."""
-    asked = common.cert_days, *(getattr(wanted, name) for name in ASKED_FOR)
+    asked = common.cert_days, *(getattr(wanted, name) for name in AGENT_SETTINGS)
     return hashlib.sha256(repr(asked).encode()).hexdigest()[:16]
 
 
 def remade_for(common: CommonSection, wanted: WantedCertificate, present: Certificate) -> list[str]:
     """Return the fields that differ from the existing certificate and require a new one."""
     asked = attrs.evolve(wanted, days=wanted.days or common.cert_days)
-    changed = [field for field in MADE_OF if field in ASKED_FOR and getattr(asked, field) != getattr(present, field)]
+    changed = [
+        field for field in MADE_OF if field in AGENT_SETTINGS and getattr(asked, field) != getattr(present, field)
+    ]
     changed += [one for one in ("domain", "san") if names_in(getattr(wanted, one)) != names_in(getattr(present, one))]
     # A certificate requested without the agent may have no key type on record: then nobody has asked for another one.
     if present.key_type and present.key_type.lower() != key_type_of(wanted):

@@ -8,18 +8,23 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 import trio
+from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec.structs import replace
 
 from acme_manager.client.checks.probe import Leaf, ProbeResult
 from acme_manager.client.checks.verifier import Verification
-from acme_manager.client.config.model import ClientConfig
+from acme_manager.client.config.model import ClientConfig, KeyRenewal
 from acme_manager.client.files.layout import paths_of
 from acme_manager.client.planning import FileState, OnDisk, Unknown
 from acme_manager.client.record.record import Handover, Notes
 from acme_manager.client.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, Runner, RunView
 from acme_manager.client.tables import StatusRow, days_until, row_of, show_certificates
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.tlsa import SMTP_PORT, owner_names, ports_in_check, record_to_publish
 from acme_manager.domain.verification import NameStatus
+from acme_manager.errors import InvalidRequest
+from acme_manager.pki_files import PkiFile
 
 _THIS_HOST = "this host"  # the subject of problems that concern no single certificate
 _SEE_BELOW = "see below"
@@ -127,6 +132,7 @@ def _rows(
             installed=_installed_state(view.situation.disk.get(identity), present),
             delivered=_delivery_state(_handovers(view, identity), present),
             to_do=to_do.get(identity) or steps.get(identity),
+            tlsa=_tlsa_data(view, identity),
         )
         if identity in results:
             served = problems.get(identity) or results[identity].why or "yes"
@@ -143,6 +149,31 @@ def _row_from_files(view: RunView, identity: str) -> StatusRow:
             days_left = days_until(leaf.ends, view.tools.clock.now())
             return StatusRow(certificate=identity, names=sorted(leaf.names), days_left=days_left)
     return StatusRow(certificate=identity)
+
+
+def _tlsa_data(view: RunView, identity: str) -> str | None:
+    """Return the data of the TLSA record for the installed certificate, if that is readable. Blocks."""
+    if identity in view.situation.disk:
+        with suppress(OSError, ValueError, UnsupportedAlgorithm):
+            file = PkiFile.read(paths_of(view.tools.config.common, identity).certificate)
+            return str(record_to_publish(file.require_certificates()[0]))
+    return None
+
+
+def _tlsa_lines(view: RunView, row: StatusRow) -> Sequence[str]:
+    """Return the TLSA records to publish, for a mail server's certificate or a certificate that keeps its key."""
+    wanted = view.tools.config.wanted.get(row.certificate)
+    server = view.situation.server
+    present = None if isinstance(server, Unknown) else server.get(row.certificate)
+    ports = ports_in_check(wanted.check) if wanted else set()
+    keeps_key = (wanted and wanted.key_renewal is KeyRenewal.KEEP) or (present and present.reuse_key)
+    if row.tlsa is None or not (keeps_key or SMTP_PORT in ports):
+        return ()
+    try:
+        names = owner_names(map(parse_identifier, row.names), ports or {SMTP_PORT})
+    except InvalidRequest:
+        return ()
+    return [f"{row.certificate}: TLSA record for DANE: {name}. IN TLSA {row.tlsa}" for name in names]
 
 
 def _verification_code(result: ProbeResult) -> str:
@@ -182,7 +213,7 @@ def _print_table(view: RunView, rows: Sequence[StatusRow], to_do: Mapping[str, s
     details = [f"names and dates are from the installed files, as {server.why}"] if isinstance(server, Unknown) else []
     table = []
     for row in rows:
-        short = replace(row, served=_SERVED_LABELS.get(row.verification or ""), verification=None)
+        short = replace(row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, tlsa=None)
         explanations = [text for text in (row.served, row.delivered) if text not in {None, "yes"}]
         if row.delivered not in {None, "yes"}:
             short = replace(short, delivered=_SEE_BELOW)
@@ -193,6 +224,7 @@ def _print_table(view: RunView, rows: Sequence[StatusRow], to_do: Mapping[str, s
         if row.certificate in to_do or row.served not in {None, "yes"}:
             short = replace(short, to_do=_SEE_BELOW)
         details += [f"{row.certificate}: {text}" for text in explanations]
+        details += _tlsa_lines(view, row)
         if row.certificate != _THIS_HOST:
             table.append(short)
     show_certificates(table, as_json=False)

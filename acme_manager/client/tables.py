@@ -44,6 +44,7 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     verification: str | None = None  # a code for `served`, for scripts
     delivered: str | None = None  # to all destinations
     to_do: str | None = None
+    tlsa: str | None = None  # the data of the TLSA record for the installed certificate's key
 
 
 def row_of(identity: str, present: Certificate | None, now: datetime) -> StatusRow:

@@ -185,6 +185,7 @@ class Common:
     ring_members: tuple[str, ...] = ()  # all nodes, as in -ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
+    tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     audit_key_reads: bool = False  # note in the audit log who fetches private keys
     crl_base_url: Annotated[str, readers.crl_base_url] = ""  # of the private CA's CRLs; empty: ui.external_url
 

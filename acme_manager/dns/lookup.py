@@ -184,6 +184,11 @@ class Lookup:
         end, answer = await self._end_of_chain(name, ask)
         return Records(end, records_of(answer, end, kind))
 
+    async def resolved_records(self, name: str, kind: RdataType) -> tuple[Rdata, ...]:
+        """Return the records of one type that clients get from the resolvers, following CNAMEs. Raises DnsFailed."""
+        end, answer = await self._end_of_chain(name, lambda alias: self._resolve(alias, kind))
+        return records_of(answer, end, kind)
+
     async def check_signatures(self, name: str) -> None:
         """Have the resolvers validate a name's zone. Raises DnsFailed, with the cause `dnssec` if they reject it.
 

@@ -136,6 +136,7 @@ class Certificate(
     revoked_at: int = 0  # when it was revoked although it is still here, since others may have its private key
     others: str = ""  # what else exists because of it: `serial:issued:expires[:replaced],…`, see issued.py
     leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty in records of earlier releases
+    reuse_key: bool = False  # renewals keep the key that the server generated
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))
@@ -197,6 +198,7 @@ class CertificateParams:
     `renewal_days` how many days before expiry to renew: `N` or `MIN-MAX`. `dns_challenge` or `http_challenge` replaces
     the issuer's challenge. `labels` are `key=value,key2=value2`. `profile` is one of the CA's. With PUT, `revoke`
     revokes the old certificate once the new one is stored, for the `reason` (as for DELETE; `superseded` if empty).
+    With `reuse_key`, renewals keep the key that the server generated; a PUT without `reuse_key` keeps the setting.
     """
 
     domain: str = attrs.field(default="", converter=bare_name)
@@ -214,6 +216,7 @@ class CertificateParams:
     labels: str = text(LABELS)  # k=v,k2=v2
     key_type: str = ""
     profile: str = ""
+    reuse_key: bool | None = None  # None: as stored, so that clients that don't know the field don't reset it
 
 
 class Change(enum.Enum):
@@ -258,6 +261,7 @@ FIELDS = (
     Field("http_challenge", "HTTP challenge", Change.ORDER),
     Field("csr", "CSR", Change.ORDER),
     Field("key_type", "Key type", Change.MEANING, Use.COLUMN),
+    Field("reuse_key", "Keep the key at renewals", Change.EDIT),
     Field("labels", "Labels", Change.EDIT, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
     Field("profile", "Profile", Change.ORDER, Use.COLUMN),
     Field("owner", "Owner", Change.NOBODY, Use.COLUMN | Use.SEARCH),
@@ -286,7 +290,10 @@ FURTHER = tuple(one for one in FIELDS if one.help)
 MADE_OF = tuple(one.name for one in FIELDS if one.change is Change.ORDER)
 EDITED = tuple(one.name for one in FIELDS if one.change is Change.EDIT)
 ASKED_FOR = tuple(one.name for one in FIELDS if one.change is not Change.NOBODY and one.name != "csr")
-"""What people choose for a certificate, in requests as well as in the agent's configuration."""
+"""The settings of a certificate that requests choose."""
+AGENT_SETTINGS = tuple(name for name in ASKED_FOR if name != "reuse_key")
+"""The settings that an agent's configuration controls. An agent keeps its own keys by `key_renewal`."""
+AGENT_EDITS = tuple(name for name in EDITED if name in AGENT_SETTINGS)
 
 
 @attrs.frozen(kw_only=True)

@@ -21,6 +21,7 @@ from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsag
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import encryption, extension_of, read_private_key
 from acme_manager.domain.pem_files import ODD_EXTENSIONS
+from acme_manager.domain.tlsa import record_to_publish
 from acme_manager.errors import InvalidRequest
 
 # Of PBKDF2: make guessing a password expensive; 20 ms. But the MAC of a file also tells a right guess, and the library
@@ -47,6 +48,7 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     signature: str
     fingerprint: str  # SHA-256 of the certificate itself, as browsers and `openssl x509 -fingerprint` show it
+    tlsa: str  # the data of the TLSA record that pins its public key
     ca: bool
     key_id: str
     issuer_key_id: str
@@ -86,6 +88,7 @@ def _link(one: x509.Certificate) -> Link:
         key=encryption(one.public_key()).removesuffix("-0"),
         signature=_name_of(one.signature_algorithm_oid, SignatureAlgorithmOID),
         fingerprint=one.fingerprint(hashes.SHA256()).hex(),
+        tlsa=str(record_to_publish(one)),
         ca=ca,
         key_id=subject.digest.hex() if subject else "",
         issuer_key_id=(authority.key_identifier or b"").hex() if authority else "",

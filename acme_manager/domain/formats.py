@@ -44,6 +44,7 @@ ever.
 | 17 | reports of hosts list their CRLs; older nodes ignore the list, and agents send it again within an hour |
 | 17 | operations can require a new key for any reason (`new_key`); older leaders would renew with the same key |
 | 17 | CRLs of private CAs can have additional entries, and roots can be retired; older nodes would serve neither |
+| 17 | certificates can keep their key at renewals (`reuse_key`); older leaders would drop that, and replace the key |
 """
 
 from __future__ import annotations
@@ -70,6 +71,7 @@ TOKEN_CREATORS = 17
 KEY_REPLACEMENTS = 17
 CRL_ADDITIONS = 17
 RETIRED_ROOTS = 17
+KEY_REUSE = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"

@@ -16,7 +16,7 @@ import yaml
 from msgspec.structs import replace
 
 from acme_manager.build import manual
-from acme_manager.domain.certificate import ASKED_FOR, Certificate
+from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate
 
 FOLDER = "/var/lib/acme-manager-client/certificates/"
 _KEYSTORE_PASSWORD = "changeit"  # noqa: S105 Java's own; the file's mode protects it
@@ -91,7 +91,7 @@ def entry_of(certificate: Certificate) -> dict[str, Any]:
 
     It has all that an agent compares: one with more rights must not order what it already has.
     """
-    return {name: value for name in ASKED_FOR if (value := getattr(certificate, name))}
+    return {name: value for name in AGENT_SETTINGS if (value := getattr(certificate, name))}
 
 
 def entry_lines(entry: Mapping[str, Any]) -> str:

@@ -62,7 +62,8 @@ class Installed:
 
     `fingerprint` is the server's; `installed_at` is in RFC 3339; `check` is `host:port` or `host:port/protocol`.
     `unseen` says why the check can't see what the service shows; then there is no `served`. With `listed`, the host's
-    configuration has the certificate, so its agent would request it again.
+    configuration has the certificate, so its agent would request it again. With `keep_key`, that configuration asks
+    to keep the private key at renewals.
     """
 
     issuer: str = ""
@@ -75,6 +76,7 @@ class Installed:
     served: Served | None = None
     unseen: str = ""
     listed: bool = False
+    keep_key: bool = False
 
     @property
     def never_delivered(self) -> bool:
@@ -184,7 +186,7 @@ def _check(installed: Installed, where: str) -> Iterable[Complaint]:
     if not installed.name and not (installed.issuer and installed.domain):
         missing = "domain" if installed.issuer else "issuer"
         yield Complaint(where + missing, f"'{where}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
-    texts = attrs.asdict(installed, filter=lambda field, _: field.name not in {"served", "listed"})
+    texts = attrs.asdict(installed, filter=lambda field, _: field.name not in {"served", "listed", "keep_key"})
     yield from _texts(where, texts)
     if installed.served is not None:
         texts = attrs.asdict(installed.served, filter=lambda field, _: field.name != "ok")
@@ -212,7 +214,7 @@ def _without_time(installed: Installed) -> tuple[object, ...]:
     one, served = installed, installed.served
     shown = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
     version = one.fingerprint, one.serial, one.installed_at
-    return one.issuer, one.domain, one.name, version, one.check, shown, one.unseen, one.listed
+    return one.issuer, one.domain, one.name, version, one.check, shown, one.unseen, one.listed, one.keep_key
 
 
 class HostUse(enum.StrEnum):

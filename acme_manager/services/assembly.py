@@ -19,6 +19,7 @@ from acme_manager.services.catalogue.hosts import CatalogueServices, make_catalo
 from acme_manager.services.certificates.assembly import CertificateServices, make_certificates, make_revocations
 from acme_manager.services.certificates.jobs import Jobs
 from acme_manager.services.cleanup import Cleanup, make_cleanup
+from acme_manager.services.dane.tlsa_monitor import TlsaMonitor, make_tlsa_monitor
 from acme_manager.services.duties import Duties, WorkerRuns
 from acme_manager.services.evidence import Witness
 from acme_manager.services.health import HealthServices, make_health
@@ -58,6 +59,7 @@ class Services(
     """Everything that the outer layers may call: what the packages have made, and the rest."""
 
     audit: Audit
+    tlsa: TlsaMonitor
     witness: Witness
     operations: Operations
     emergencies: Emergencies
@@ -122,7 +124,13 @@ def make_services(
     limits, access = make_limits(base, activity.progress), make_access(base, audit)
     revocations = make_revocations(base, activity.progress)
     issuing = make_issuing(
-        base, revocations, limits, activity.progress, activity.attempts, before_new=access.host_tokens.release
+        base,
+        revocations,
+        limits,
+        activity.progress,
+        activity.attempts,
+        before_new=access.host_tokens.release,
+        reports=activity.reports,
     )
     lifecycle = make_certificates(base, issuing, limits, access, audit)
     renewal = make_renewals(base, lifecycle.certificates, issuing.store, limits.budgets)
@@ -132,8 +140,9 @@ def make_services(
     leader = make_leader_parts(base, issuing, lifecycle, operations, access.tokens, access.teams)
     catalogue = make_catalogue(base, activity, renewal.plans)
     health = make_health(base, issuing.store, activity, storage_health, leader.rollbacks.findings)
+    tlsa = make_tlsa_monitor(base, activity.reports, issuing.store, issuing.key_reuse)
     problems = make_problems(
-        base, health, activity, catalogue, access, limits.budgets, renewal.plans, lifecycle.shared_names
+        base, health, activity, catalogue, access, limits.budgets, renewal.plans, lifecycle.shared_names, tlsa
     )
     services = Services.of(
         activity,
@@ -145,6 +154,7 @@ def make_services(
         health,
         problems,
         audit=audit,
+        tlsa=tlsa,
         witness=Witness(
             base=base,
             store=issuing.store,

@@ -147,6 +147,7 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         fetches=services().fetches.of(known.id),
         purpose_of=services().tokens.purpose_of,
         kept=kept,
+        dane=services().tlsa.summary(known),
         earlier=[one for one in distinct(kept.versions) if one.fingerprint != known.fingerprint],
         challenge=f"dns-01 with {dns}" if dns else f"http-01 with {http}" if http else "",
         key_for_viewer=not known.csr and may_have_key(viewer, known.owner),

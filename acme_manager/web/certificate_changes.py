@@ -64,6 +64,7 @@ LABELS: Mapping[str, str] = {
     "issuer": "Issuer",
     "csr": "CSR",
     "key_type": "Key type",
+    "reuse_key": "Keep the key at renewals",
     "profile": "Profile",
     "days": "Lifetime",
     "renewal_days": "Renewal",

@@ -65,6 +65,7 @@ async def home() -> Response:
     groups = [one for one in grouped(overview) if not (one.of_server and f"certificate {one.first.domain}" in told)]
     around = [replace(one, by=forecast.by([one.key])) for one in around]
     around += known.shared_names.troubles(lambda key: known.certificates.sees(viewer.read_access, key))
+    around += known.tlsa.alerts(viewer.read_access.covers)
     mine = None if viewer.sees_all else viewer.owner.__eq__
     around += [replace(one, until=None) for one in strangers(known.sightings.news(mine), overview.at)]
     around += known.teams.approvals.troubles(mine) if viewer.oversees or viewer.leads else ()

@@ -38,6 +38,9 @@ class MemoryLookup(Lookup):
         texts = self.records_of.get(f"{end} {type_text(kind)}", ())
         return Records(end, tuple(dns.rdata.from_text(IN, kind, text) for text in texts))
 
+    async def resolved_records(self, name: str, kind: RdataType) -> tuple[dns.rdata.Rdata, ...]:
+        return (await self.records(name, kind)).data
+
     async def places(self, name: str, primary: Primary | None = None) -> tuple[str, ...]:
         return (await self.follow(name),)
 

@@ -35,7 +35,6 @@ _IGNORED_IN_PULL_MODE = {
     "revoke_on_delete": "revoke the certificate on its page at the server",
     "delay_before_delete": "this agent deletes no certificates on the server",
 }
-KEEP_SERVER_KEY = "to keep the key across renewals, set 'reuse_key' on the certificate at the server"
 _NEEDS_COMMANDS = "has no effect: commands only run with 'cmd_enabled: true' in 'common'"
 _NEEDS_DEPLOY = "has no effect: files are only installed with 'certificate_deploy: true' in 'common'"
 _COMMON_FILE_SETTINGS = ("certificate_file_perm", "certificate_keyfile_perm", "certificate_plain_files", "reload")
@@ -125,8 +124,9 @@ def _in_entry(entry: WantedCertificate, common: CommonSection, *, pull: bool) ->
 
 
 def _key_renewal(entry: WantedCertificate, common: CommonSection, *, pull: bool) -> Iterator[_Finding]:
-    if entry.key_renewal is not None and pull:
-        yield "key_renewal", f"{_PULL_ONLY}, which never generates keys: {KEEP_SERVER_KEY}. Remove this setting"
+    if entry.key_renewal is KeyRenewal.RENEW and pull:
+        remedy = "the server generates a new key at each renewal unless the certificate has 'reuse_key'"
+        yield "key_renewal", f"{_PULL_ONLY}, which never generates keys: {remedy}. Remove this setting"
     if entry.key_renewal is KeyRenewal.RENEW and common.certificate_keyfile_no_generate:
         yield "key_renewal", "has no effect: to get new keys, remove 'certificate_keyfile_no_generate' from 'common'"
 

@@ -20,7 +20,7 @@ from acme_manager.client.checks.probe import parse_check
 from acme_manager.config import readers
 from acme_manager.config.model import VaultConfig
 from acme_manager.config.schema import register
-from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, certificate_from_json
+from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, CertificateParams, certificate_from_json
 from acme_manager.domain.keys import parse_key_type
 from acme_manager.domain.labels import parse_labels
 from acme_manager.domain.names import bare_name, bare_names, names_in, parse_identifier, parse_san
@@ -89,7 +89,7 @@ class WantedCertificate(CertificateParams):
     pkcs12_legacy: bool = False  # encrypt with 3DES and SHA-1, for Windows Server 2016 and older devices
     # None: an existing file keeps its format, a new one is PKCS#8.
     key_format: Annotated[KeyFormat | None, readers.one_of(KeyFormat)] = None
-    # None acts like KEEP, but causes no warning where the agent does not generate the key.
+    # None keeps a key that the agent generated. An explicit KEEP also asks the server to keep a key that it generated.
     key_renewal: Annotated[KeyRenewal | None, readers.one_of(KeyRenewal)] = None
     owner: str = ""  # of the files, a name or a number; empty: existing files keep theirs
     group: str = ""
@@ -309,5 +309,5 @@ register(
         "issuer": "the name of an issuer on the server",
         "program": "the program that delivers: the name of one that is shipped, or a path",
     },
-    attrs.fields_dict(CertificateParams).keys() - ASKED_FOR,  # the agent makes its CSRs itself
+    attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent makes its CSRs itself
 )

@@ -30,7 +30,7 @@ from acme_manager.client.record.record import KnownCertificate
 from acme_manager.client.server.key_refusal import refuses_key
 from acme_manager.connection_errors import NEEDS_CERTIFICATE, causes, distrust, page_in, remedy_for
 from acme_manager.connections import Connections
-from acme_manager.domain.certificate import ASKED_FOR, Certificate, StoredCertificate, stored_from_json
+from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_from_json
 from acme_manager.domain.encoded import object_in
 from acme_manager.domain.pasted import refuse_private_keys
 from acme_manager.domain.report import HostUse
@@ -426,7 +426,7 @@ def params_of(certificate: WantedCertificate | Certificate, **others: Any) -> di
     Empty values are left out, as they mean the same. Raises InvalidRequest for a private key: our server would refuse
     it, but the Go program's stores it.
     """
-    found = {**{name: getattr(certificate, name) for name in ASKED_FOR}, **others}
+    found = {**{name: getattr(certificate, name) for name in AGENT_SETTINGS}, **others}
     for name, value in found.items():
         refuse_private_keys(value, name)
     return {name: value for name, value in found.items() if value}

@@ -12,6 +12,7 @@ import structlog
 
 from acme_manager import __version__
 from acme_manager.client.checks.probe import ProbeResult
+from acme_manager.client.config.model import KeyRenewal
 from acme_manager.client.planning import Situation, Subject
 from acme_manager.client.record.record import KnownCertificate
 from acme_manager.client.server.manager import Manager, ManagerRefused
@@ -109,6 +110,7 @@ def _installed(one: Subject, look: ProbeResult | None, at: float, *, pull: bool)
         served=None if look is None or look.unseen else served_as(look, look.why, at),
         unseen=printable(look.why) if look is not None and look.unseen else "",
         listed=wanted is not None and not pull,
+        keep_key=wanted is not None and wanted.key_renewal is KeyRenewal.KEEP,
     )
 
 

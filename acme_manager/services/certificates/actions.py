@@ -126,6 +126,7 @@ class Certificates(ReadableCertificates):
     def _new(self, caller: Token, params: CertificateParams) -> Work[StoredCertificate]:
         self._state.require_loaded()
         wanted = check_certificate_params(caller, params, self._rules(caller), self._base.issuers)
+        self._check_format(wanted)
         if (there := self._state.certificates.get(wanted.id.key)) is not None:
             raise CertificateExists(wanted.id.key, hidden=not caller.read_access.covers(there))
         if is_own(wanted) and caller is not SERVER:
@@ -134,6 +135,11 @@ class Certificates(ReadableCertificates):
         self._check_new_name(caller, wanted)
         self.authorization.check(caller, wanted, request_approval=True)
         return self.order(caller, wanted)
+
+    def _check_format(self, wanted: Certificate) -> None:
+        """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
+        if wanted.reuse_key and self._base.ring.format() < formats.KEY_REUSE:
+            raise InvalidRequest("'reuse_key' can be set once every node of the cluster has been upgraded", "reuse_key")
 
     def _rules(self, caller: Token) -> Common:
         common = self._base.context.settings.common
@@ -226,6 +232,7 @@ class Certificates(ReadableCertificates):
         if stored is not None and not caller.read_access.covers(stored):
             stored = None  # so that every complaint is the same as if there was none
         wanted = check_certificate_params(caller, params, self._rules(caller), self._base.issuers, stored)
+        self._check_format(wanted)
         return changes.at_its_ca(wanted, stored, self._state.demands_on(stored)) if stored else wanted
 
     async def renew_for(

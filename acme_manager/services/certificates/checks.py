@@ -5,7 +5,7 @@ The first complaint is worded as in the Go program, because scripts search for i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import ParamSpec, TypeVar
 
@@ -76,6 +76,7 @@ def check_certificate_params(
     complaints.raise_if_any()
     assert domain is not None
     asked = {name: getattr(params, name) for name in ASKED_FOR} | {"domain": domain.value}
+    asked["reuse_key"] = _reuse_key(params, stored)
     wanted = Certificate(owner=caller.username, quoted_csr=quoted(params.csr), **asked)
     if stored is None and size_of(wanted.id.key) > CERTIFICATE_KEY:
         where = "name" if params.name else "domain"
@@ -114,6 +115,15 @@ class Complaints(list[Complaint]):
     def raise_if_any(self) -> None:
         """Raise InvalidRequest with all complaints, if there are any."""
         raise_if_any(self)
+
+
+def _reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:
+    """Return the value of `reuse_key` to store. The setting applies only to keys that the server generates."""
+    if params.csr:
+        return False  # renewals use the same CSR, and so keep the key anyway
+    if params.reuse_key is None:
+        return stored is not None and stored.reuse_key
+    return params.reuse_key
 
 
 def check_name(name: str) -> None:

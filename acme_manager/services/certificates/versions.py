@@ -67,6 +67,10 @@ class RevokedSerials:
             told = "a certificate with the key of the CSR was revoked for keyCompromise, or by whoever has the key"
             raise InvalidRequest(f"invalid 'csr' parameter: {told}: create another key", "csr")
 
+    def has_leaked_key(self, stored: StoredCertificate) -> bool:
+        """Return True if any certificate with the same key was revoked because the key leaked. Raises ValueError."""
+        return self._shared.get(_place_of(spki(x509.load_pem_x509_certificate(stored.cert.encode())))) is not None
+
     def note_leaked(self, stored: StoredCertificate) -> None:
         """Tell every node that others know the key of a certificate."""
         until = milliseconds(self._clock.now() + _REMEMBERED)

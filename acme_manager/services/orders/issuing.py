@@ -21,16 +21,13 @@ from acme_manager.config.plugins import HOOK
 from acme_manager.dns.solver import DnsSolver
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.keys import (
-    DEFAULT_KEY_TYPE,
     belong_together,
     cut_short,
     describe,
     fingerprint,
     key_to_pem,
     make_csr,
-    make_key,
     parse_csr,
-    parse_key_type,
     split_chain,
     usable_until,
 )
@@ -53,6 +50,7 @@ from acme_manager.errors import (
 from acme_manager.plugins import PluginFailed
 from acme_manager.ports import IssuedChain, Issuer, PlacedOrder, Step
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
+from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.base import Base
 from acme_manager.services.certificates import changes
 from acme_manager.services.certificates.jobs import InterimAnswer, Job
@@ -63,6 +61,7 @@ from acme_manager.services.limits.rate_limits import LimitServices
 from acme_manager.services.orders.at_ca import Order, OrderAtCa
 from acme_manager.services.orders.decisions import Fate, fate, replaced
 from acme_manager.services.orders.fallback import Fallback
+from acme_manager.services.orders.key_reuse import KeyReuse
 from acme_manager.services.orders.open_orders import LeftRecords, OpenOrders
 from acme_manager.services.orders.records import OrderRecord, OrderRecords, Spool
 from acme_manager.services.orders.rejected import revoke_rejected
@@ -87,6 +86,7 @@ class Issuing:
     attempts: Attempts
     fallback: Fallback
     open_orders: OpenOrders
+    key_reuse: KeyReuse
 
     async def issue(
         self,
@@ -113,7 +113,7 @@ class Issuing:
             earlier = await self._earlier(wanted, current, version)
             if isinstance(earlier, StoredCertificate):
                 return earlier
-            record = earlier or await self._new(wanted, current, version, heeded)
+            record = earlier or await self._new(wanted, current, version, heeded, revoke)
             order = Order(
                 record=attrs.evolve(record, revoke=revoke),
                 job=job,
@@ -210,13 +210,16 @@ class Issuing:
         return attrs.evolve(record, certificate=certificate, expected=version)
 
     async def _new(
-        self, wanted: Certificate, current: StoredCertificate | None, version: int, heeded: tuple[str, ...]
+        self,
+        wanted: Certificate,
+        current: StoredCertificate | None,
+        version: int,
+        heeded: tuple[str, ...],
+        revoke: Reason | None,
     ) -> OrderRecord:
         csr, private_key = parse_csr(wanted.csr).der if wanted.csr else b"", ""
         if not csr:
-            key_type = parse_key_type(wanted.key_type or DEFAULT_KEY_TYPE)
-            # RSA can take seconds, and the library lets other threads run meanwhile.
-            key = await trio.to_thread.run_sync(make_key, key_type) if key_type.slow else make_key(key_type)
+            key = await self.key_reuse.key_for(wanted, current, revoke)
             csr, private_key = make_csr(key, wanted.identifiers), key_to_pem(key)
         return OrderRecord(
             certificate=wanted,
@@ -385,6 +388,7 @@ def make_issuing(
     progress: IssuanceProgress,
     attempts: Attempts,
     before_new: BeforeNew,
+    reports: Reports,
 ) -> Issuing:
     """Make the path of an order."""
     context, storage, prefix = base.context, base.storage, base.prefix
@@ -404,4 +408,5 @@ def make_issuing(
         progress=progress,
         attempts=attempts,
         fallback=Fallback(base),
+        key_reuse=KeyReuse(base.state, reports, revocations.versions.revoked),
     )

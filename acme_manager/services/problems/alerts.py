@@ -30,6 +30,7 @@ from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.hosts import CatalogueServices, Host, Hosts
 from acme_manager.services.catalogue.views import CatalogueEntry, Overview
 from acme_manager.services.certificates.shared_names import SharedNames
+from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.health import HealthServices
 from acme_manager.services.limits.budgets import Budgets, report
 from acme_manager.services.problems.forecasts import Forecasts
@@ -87,6 +88,7 @@ class Alerts:
     hosts: Hosts
     forecasts: Forecasts
     shared_names: SharedNames
+    tlsa: TlsaMonitor
     sightings: Sightings
     teams: Teams
     fetches: Fetches
@@ -106,6 +108,7 @@ class Alerts:
         """
         wrong = [one for one in seen.overview.wrong if mine is None or mine(one.certificate.owner)]
         found = [*_hosts(seen.hosts, mine, seen.forecast), *self._tokens(seen, mine)]
+        found += self.tlsa.alerts(lambda certificate: mine is None or mine(certificate.owner))
         found += self.shared_names.troubles(lambda key: mine is None or mine(key.partition("/")[0]))
         found += [*strangers(self.sightings.news(mine), seen.overview.at), *self.teams.approvals.troubles(mine)]
         found += self.teams.approvals.answers(mine) if mine else ()
@@ -254,7 +257,7 @@ class ProblemServices:
     forecasts: Forecasts
 
 
-def make_problems(
+def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
     base: Base,
     health: HealthServices,
     activity: ActivityServices,
@@ -263,6 +266,7 @@ def make_problems(
     budgets: Budgets,
     plans: Plans,
     shared_names: SharedNames,
+    tlsa: TlsaMonitor,
 ) -> ProblemServices:
     """Make what finds problems, from all that can have one."""
     context = base.context
@@ -298,6 +302,7 @@ def make_problems(
         hosts=catalogue.hosts,
         forecasts=forecasts,
         shared_names=shared_names,
+        tlsa=tlsa,
         sightings=activity.sightings,
         teams=access.teams,
         fetches=activity.fetches,

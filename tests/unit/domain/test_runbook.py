@@ -54,6 +54,7 @@ def test_every_cause_of_a_failure_and_every_fault_of_a_host_has_a_row() -> None:
 def test_every_row_is_tried_or_says_why_not() -> None:
     files = ("unit/web/test_troubles.py", "integration/test_troubles.py", "unit/web/test_home.py")
     files += ("unit/services/problems/test_host_problems.py", "unit/services/problems/test_crl_expiry.py")
+    files += ("unit/services/dane/test_tlsa_monitor.py",)
     tried = set(re.findall(r'"([^"\n]+)"', "".join((ROOT / "tests" / file).read_text() for file in files)))
     tried |= {f"{one.partition(' ')[0]} …" for one in tried}
     excused = {

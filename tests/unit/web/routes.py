@@ -67,7 +67,7 @@ GETS: Mapping[str, Get] = {
     "ui_fleet.inventory": Get(who=Who.PUBLIC),
     "ui_fleet.export": Get(who=Who.PUBLIC, html=False),
     "ui_findings.findings": Get(who=Who.OWNER, query={"q": "{domain}"}),
-    "ui_findings.export": Get(who=Who.OWNER),
+    "ui_findings.export": Get(who=Who.OWNER, html=False),
     "ui_findings.finding": Get(who=Who.OWNER, query={"id": "{seen}"}, about_one=True),
     "ui_findings.add_page": Get(who=Who.OWNER),
     "ui_issuers.issuers": Get(who=Who.PUBLIC),

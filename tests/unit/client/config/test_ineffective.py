@@ -41,7 +41,6 @@ def warnings_for(folder, common, entry, *, pull=False, **sections):
         ({"revoke_on_update": True}, {}, "common.revoke_on_update", "at the server"),
         ({"revoke_on_delete": True}, {}, "common.revoke_on_delete", "at the server"),
         ({"delay_before_delete": "1d"}, {}, "common.delay_before_delete", "Remove"),
-        ({}, {"key_renewal": "keep"}, "certificate[0].key_renewal", "'reuse_key'"),
         ({}, {"key_renewal": "renew"}, "certificate[0].key_renewal", "'reuse_key'"),
     ],
 )
@@ -124,7 +123,7 @@ def test_flags_without_effect_warn(flags, remedy):
 
 
 def test_config_check_prints_the_warnings_and_succeeds(tmp_path, capsys):
-    warnings_for(tmp_path, {}, {"key_renewal": "keep"})
+    warnings_for(tmp_path, {}, {"key_renewal": "renew"})
     flags = [f"-client.config-path={tmp_path}/client-config.yml", "-client.pull-only", "-client.cleanup-interval=1m"]
     assert main(["-config-check", *flags]) == 0
     flag_warning, setting_warning, result = capsys.readouterr().out.splitlines()

@@ -1,0 +1,1 @@
+"""DANE: compares the TLSA records in DNS with certificates, and raises alerts about mismatches."""

@@ -1,0 +1,260 @@
+"""Looks up the TLSA records of certificates on the leader, and shares the results with all nodes.
+
+The check is advisory: it never delays or prevents a renewal, and a failed lookup keeps the previous result.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import attrs
+import dns.rdatatype
+import msgspec
+import structlog
+import trio
+from cryptography import x509
+from dns.rdtypes.tlsabase import TLSABase
+
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.condition import Tone
+from acme_manager.domain.labels import split_labels
+from acme_manager.domain.notices import Trouble
+from acme_manager.domain.request import listed
+from acme_manager.domain.titles import of_certificate, title_of
+from acme_manager.domain.tlsa import (
+    HTTPS_PORT,
+    SMTP_PORT,
+    TlsaRecord,
+    TlsaStatus,
+    evaluate,
+    owner_names,
+    ports_in_check,
+    record_to_publish,
+)
+from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
+from acme_manager.services.activity.host_reports import Reports
+from acme_manager.services.base import Base
+from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.duties import Figures
+from acme_manager.services.orders.key_reuse import KeyDecision, KeyReuse
+from acme_manager.services.problems.troubles import known_trouble
+from acme_manager.services.shared import Entries
+from acme_manager.structure import Bell, together
+
+_log = structlog.get_logger(__name__)
+
+PORTS_LABEL = "tlsa_ports"
+CHECK_INTERVAL_SECONDS = 300.0
+_ABSENT_RECHECK_SECONDS = 6 * 3600.0  # for a name without records, which is nearly every name
+_LOOKUP_TIMEOUT_SECONDS = 15.0
+_RUN_TIMEOUT_SECONDS = 240.0  # the next run continues with the names that are left
+_MAX_CONCURRENT_LOOKUPS = 8
+
+_RUNBOOK_ENTRIES = {
+    TlsaStatus.MISMATCH: "TLSA mismatch",
+    TlsaStatus.NEXT_KEY_MISMATCH: "TLSA next key",
+    TlsaStatus.NEXT_CERTIFICATE_MISMATCH: "TLSA next certificate",
+    TlsaStatus.NEXT_CA_MISMATCH: "TLSA next certificate",
+}
+
+
+class TlsaResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The status of each name that has TLSA records, for one certificate."""
+
+    record_to_publish: str
+    statuses: Mapping[str, TlsaStatus]
+
+
+class DaneSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """What happens to a certificate's key at renewal, and the status of the checked names that have TLSA records."""
+
+    key: KeyDecision
+    checked_names: Sequence[str]
+    statuses: Mapping[str, TlsaStatus]
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class TlsaMonitor:
+    """Checks TLSA records, and turns the results into alerts."""
+
+    base: Base
+    reports: Reports
+    store: CertificateStore
+    key_reuse: KeyReuse
+    _results: Entries[TlsaResult] = attrs.field(init=False)  # by certificate key
+    _skip_until: dict[str, float] = attrs.field(factory=dict, init=False)  # by DNS name, in monotonic time
+
+    @_results.default
+    def _shared_results(self) -> Entries[TlsaResult]:
+        return Entries(self.base.ring, "tlsa/", TlsaResult)
+
+    def names_of(self, certificate: Certificate) -> Mapping[str, int]:
+        """Return the DNS names that are checked for a certificate, each with its port."""
+        try:
+            ports = self._ports(certificate)
+            return owner_names(certificate.identifiers, ports) if ports else {}
+        except InvalidRequest:  # a record that another program wrote has an invalid name
+            return {}
+
+    def summary(self, certificate: Certificate) -> DaneSummary:
+        """Return what a certificate's page shows about DANE."""
+        result = self.result_of(certificate)
+        is_enabled = self.base.context.settings.common.tlsa_check
+        checked_names = list(self.names_of(certificate)) if is_enabled else []
+        return DaneSummary(
+            key=self.key_reuse.at_renewal(certificate),
+            checked_names=checked_names,
+            statuses=result.statuses if result else {},
+        )
+
+    def result_of(self, certificate: Certificate) -> TlsaResult | None:
+        """Return the last result for a certificate, or None if no TLSA record is known."""
+        return self._results.get(certificate.key)
+
+    def alerts(self, is_visible: Callable[[Certificate], bool]) -> Iterator[Trouble]:
+        """Yield one alert for each certificate whose records don't match now, or won't match after the renewal."""
+        for key, result in self._results.items():
+            certificate = self.base.state.certificates.get(key)
+            if certificate is None or not is_visible(certificate):
+                continue
+            status = next((status for status in _RUNBOOK_ENTRIES if status in result.statuses.values()), None)
+            if status is not None:
+                yield self._alert(certificate, result, status)
+
+    async def run_once(self) -> Figures:
+        """Check the certificates that have records, then look for records of the other certificates."""
+        checked: set[str] = set()
+        due = await self._due()
+
+        async def check(certificate: Certificate) -> None:
+            await self._check(certificate)
+            checked.add(certificate.key)
+
+        with trio.move_on_after(_RUN_TIMEOUT_SECONDS):
+            await together(check, due, at_once=_MAX_CONCURRENT_LOOKUPS)
+        wanted = {certificate.key for certificate in due}
+        await self._results.tidy(lambda key, _: key not in wanted)
+        return {"certificates checked": len(checked)}
+
+    async def forget_absent_names(self, reload: Bell, check_now: Bell) -> None:
+        """Look up all names again whenever the configuration is reloaded. Never returns."""
+        while True:
+            await reload.wait()
+            self._skip_until.clear()
+            check_now.ring()
+
+    def _ports(self, certificate: Certificate) -> set[int]:
+        if PORTS_LABEL in certificate.labels and (value := split_labels(certificate.labels).get(PORTS_LABEL)):
+            return {int(port) for port in re.findall(r"\b[0-9]{1,5}\b", value)}  # `none` has no ports
+        ports = {SMTP_PORT, HTTPS_PORT} if certificate.reuse_key else set()
+        for _, installed in self.reports.of(certificate.id):
+            ports |= ports_in_check(installed.check)
+            if installed.keep_key:
+                ports |= {SMTP_PORT, HTTPS_PORT}
+        return ports
+
+    async def _due(self) -> Sequence[Certificate]:
+        """Return the certificates to check, starting with those that are known to have records."""
+        if not self.base.context.settings.common.tlsa_check:
+            return ()
+        now = trio.current_time()
+        self._skip_until = {name: until for name, until in self._skip_until.items() if until > now}
+        known: list[Certificate] = []
+        others: list[Certificate] = []
+        async for certificate in self.base.state.certificates.each():
+            names = self.names_of(certificate)
+            if names and self._results.text(certificate.key) is not None:
+                known.append(certificate)
+            elif any(name not in self._skip_until for name in names):
+                others.append(certificate)
+        return [*known, *others]
+
+    async def _check(self, certificate: Certificate) -> None:
+        previous = self.result_of(certificate)
+        known_names = previous.statuses if previous else {}
+        ports = self.names_of(certificate)
+        records: dict[str, Sequence[TlsaRecord]] = {}
+        statuses: dict[str, TlsaStatus] = {}
+        for name in ports:
+            if name in self._skip_until and name not in known_names:
+                continue
+            found = await self._look_up(name)
+            if found:
+                records[name] = found
+            elif found is None and name in known_names:
+                statuses[name] = known_names[name]
+            else:
+                self._skip_until[name] = trio.current_time() + _ABSENT_RECHECK_SECONDS
+        if records or statuses:
+            await self._compare(certificate, records, ports, statuses)
+        elif previous is not None:
+            self._results.remove(certificate.key)
+
+    async def _look_up(self, name: str) -> Sequence[TlsaRecord] | None:
+        """Return the TLSA records that a DANE client's resolver finds, or None if the lookup fails."""
+        try:
+            with trio.fail_after(_LOOKUP_TIMEOUT_SECONDS):
+                answers = await self.base.context.solvers.lookup.resolved_records(name, dns.rdatatype.TLSA)
+        except (DnsFailed, trio.TooSlowError) as error:
+            _log.debug("TLSA lookup failed", name=name, error=str(error) or "timeout")
+            return None
+        tlsa_answers = [answer for answer in answers if isinstance(answer, TLSABase)]
+        return [TlsaRecord(answer.usage, answer.selector, answer.mtype, answer.cert) for answer in tlsa_answers]
+
+    async def _compare(
+        self,
+        certificate: Certificate,
+        records: Mapping[str, Sequence[TlsaRecord]],
+        ports: Mapping[str, int],
+        earlier_statuses: Mapping[str, TlsaStatus],
+    ) -> None:
+        """Publish how the records compare with the stored certificate. `earlier_statuses` are of failed lookups."""
+        try:
+            stored = await self.store.read(certificate.id)
+            chain = x509.load_pem_x509_certificates(f"{stored.cert}\n{stored.ca_issuer}".encode())
+        except (CertificateNotFound, ValueError):  # deleted meanwhile, or damaged: other alerts cover that
+            return
+        current = stored.certificate
+        keeps_key = self.key_reuse.at_renewal(current).keep
+        keeps_ca = current.next_issuer == current.actual_issuer
+        statuses = dict(earlier_statuses)
+        for name, found in records.items():
+            if status := evaluate(found, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca):
+                statuses[name] = status
+        result = TlsaResult(record_to_publish=str(record_to_publish(chain[0])), statuses=statuses)
+        if result != self.result_of(current):
+            self._results.put(current.key, result)
+
+    def _alert(self, certificate: Certificate, result: TlsaResult, status: TlsaStatus) -> Trouble:
+        names = listed(sorted(name for name, found in result.statuses.items() if found is status))
+        if status is TlsaStatus.MISMATCH:
+            reason = f"No TLSA record at {names} matches the certificate, so DANE clients refuse the connection"
+        elif status is TlsaStatus.NEXT_KEY_MISMATCH:
+            why_replaced = self.key_reuse.at_renewal(certificate).reason
+            reason = f"The TLSA record at {names} pins the key, and the next renewal replaces the key ({why_replaced})"
+        elif status is TlsaStatus.NEXT_CA_MISMATCH:
+            reason = f"The TLSA record at {names} pins the CA, and '{certificate.next_issuer}' issues the renewal"
+        else:
+            reason = f"The TLSA record at {names} pins the whole certificate, which changes at every renewal"
+        if status is not TlsaStatus.NEXT_KEY_MISMATCH:
+            reason += f". The record for the current key is: {result.record_to_publish}"
+        return known_trouble(
+            f"{_RUNBOOK_ENTRIES[status]} {certificate.key}",
+            _RUNBOOK_ENTRIES[status],
+            title_of(certificate),
+            why=reason,
+            tone=Tone.BAD if status is TlsaStatus.MISMATCH else Tone.WARN,
+            page=of_certificate(certificate.id),
+        )
+
+
+def make_tlsa_monitor(base: Base, reports: Reports, store: CertificateStore, key_reuse: KeyReuse) -> TlsaMonitor:
+    """Create the monitor, and register its worker on the leader."""
+    monitor = TlsaMonitor(base=base, reports=reports, store=store, key_reuse=key_reuse)
+    reload = Bell()
+    check_now = Bell()
+    base.duties.again.append(reload)
+    base.duties.leading.every(CHECK_INTERVAL_SECONDS, "TLSA check", monitor.run_once, check_now)
+    base.duties.leading.run(lambda: monitor.forget_absent_names(reload, check_now))
+    return monitor

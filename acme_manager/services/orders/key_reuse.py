@@ -1,0 +1,116 @@
+"""Chooses the private key of an order without a CSR: a new key, or the key of the current certificate."""
+
+from __future__ import annotations
+
+import attrs
+import msgspec
+import structlog
+import trio
+
+from acme_manager.domain.causes import REFUSED_KEY
+from acme_manager.domain.certificate import Certificate, StoredCertificate
+from acme_manager.domain.keys import (
+    DEFAULT_KEY_TYPE,
+    PrivateKey,
+    key_type_for,
+    make_key,
+    parse_key_type,
+    read_private_key,
+)
+from acme_manager.domain.request import Reason
+from acme_manager.services.activity.host_reports import Reports
+from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.state import State
+
+_log = structlog.get_logger(__name__)
+
+
+class KeyDecision(msgspec.Struct, frozen=True):
+    """Whether the key is kept. `reason` is a clause for people, such as `'reuse_key' is set`."""
+
+    keep: bool
+    reason: str
+
+
+@attrs.frozen(eq=False, repr=False)
+class KeyReuse:
+    """The one rule for reusing keys. Orders follow it, and the TLSA check predicts renewals with it."""
+
+    _state: State
+    _reports: Reports
+    _revoked: RevokedSerials
+
+    async def key_for(
+        self, wanted: Certificate, current: StoredCertificate | None, revoke: Reason | None
+    ) -> PrivateKey:
+        """Return the key for an order without a CSR. `revoke` is the reason for which `current` will be revoked."""
+        if (
+            current is not None
+            and revoke is not Reason.keyCompromise
+            and self._for_order(wanted, current.certificate).keep
+        ):
+            if key := await self._load(current):
+                return key
+            _log.warning("stored key can't be reused, generating a new key", key=wanted.key)
+        key_type = parse_key_type(wanted.key_type or DEFAULT_KEY_TYPE)
+        if key_type.slow:  # RSA can take seconds, and the library lets other threads run meanwhile
+            return await trio.to_thread.run_sync(make_key, key_type)
+        return make_key(key_type)
+
+    async def _load(self, current: StoredCertificate) -> PrivateKey | None:
+        """Return a certificate's stored key, or None if the key is missing, damaged or known to have leaked."""
+        try:
+            if self._revoked.has_leaked_key(current):
+                return None
+            key = await trio.to_thread.run_sync(read_private_key, current.private_key)
+        except ValueError:
+            return None
+        return key if isinstance(key, PrivateKey) else None
+
+    def at_renewal(self, current: Certificate) -> KeyDecision:
+        """Return what the next renewal does with a certificate's key, whoever generated the key."""
+        if reason := self._why_unsafe(current):
+            return KeyDecision(keep=False, reason=reason)
+        if current.acme_account:
+            return KeyDecision(keep=True, reason="unless the ACME client sends a new key")
+        if current.csr:
+            return KeyDecision(keep=True, reason="renewals use the CSR that the host sent")
+        key_type = self._state.demands_on(current).new_key_type or current.key_type
+        return self._for_order(msgspec.structs.replace(current, key_type=key_type), current)
+
+    def _for_order(self, wanted: Certificate, current: Certificate) -> KeyDecision:
+        """Return whether an order without a CSR uses the key of the certificate that it replaces."""
+        hosts = self._hosts_that_keep(current)
+        if not (wanted.reuse_key or hosts):
+            return KeyDecision(keep=False, reason="'reuse_key' is not set")
+        if current.csr:
+            return KeyDecision(keep=False, reason="the server doesn't have the current key")
+        if reason := self._why_unsafe(current):
+            return KeyDecision(keep=False, reason=reason)
+        if (wanted.key_type or DEFAULT_KEY_TYPE).lower() != key_type_for(current.encryption):
+            return KeyDecision(keep=False, reason="the key type changes")
+        if wanted.reuse_key:
+            return KeyDecision(keep=True, reason="'reuse_key' is set")
+        return KeyDecision(keep=True, reason=f"the agent on {hosts[0]} has 'key_renewal: keep'")
+
+    def _hosts_that_keep(self, certificate: Certificate) -> list[str]:
+        """Return the hosts whose agents ask to keep the key. A host whose token was revoked has no say."""
+        return [
+            host.report.host
+            for host, installed in self._reports.of(certificate.id)
+            if installed.keep_key and any(self._state.tokens.get(sender) for sender in host.senders)
+        ]
+
+    def _why_unsafe(self, current: Certificate) -> str:
+        """Return why a key must be replaced whatever the settings say, or an empty string."""
+        renewal = self._state.renewal(current)
+        if current.revoked_at or (renewal.ari is not None and renewal.ari.revoked):
+            return "the certificate was revoked"
+        if self._state.disclosed(current):
+            return "the key was disclosed"
+        if renewal.cause == REFUSED_KEY:
+            return "the CA refused the key"
+        for operation in self._state.open_operations:
+            if operation.wants_new_keys and operation.covers(current, renewal):
+                return f"bulk operation {operation.id} replaces the key"
+        return ""

@@ -1,0 +1,161 @@
+"""TLSA records are compared with certificates, and each alert ends when its advice is followed."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import asynccontextmanager
+
+import attrs
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.config.model import Common
+from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.tlsa import TlsaRecord, TlsaStatus, evaluate, ports_in_check, record_to_publish
+from tests.fakes.dns import MemoryLookup
+from tests.unit.api.world import open_api
+from tests.unit.services.world import ALICE, wish
+from tests.unit.test_pki_files import INTERMEDIATE, LEAF, ROOT
+from tests.unit.web.browser import administrator, owner
+
+DOMAIN = "mail.example.com"
+NAME = f"_25._tcp.{DOMAIN}"
+
+
+def pin(certificate, usage=3):
+    return TlsaRecord(usage, 1, 1, record_to_publish(certificate).data)
+
+
+def whole(certificate):
+    return TlsaRecord(3, 0, 2, hashlib.sha512(certificate.public_bytes(Encoding.DER)).digest())
+
+
+@pytest.mark.parametrize(
+    ("records", "port", "keeps_key", "keeps_ca", "expected"),
+    [
+        ([pin(LEAF)], 25, True, False, TlsaStatus.MATCH),
+        ([pin(ROOT), pin(LEAF)], 25, True, True, TlsaStatus.MATCH),
+        ([pin(LEAF)], 25, False, True, TlsaStatus.NEXT_KEY_MISMATCH),
+        ([pin(LEAF), pin(INTERMEDIATE, 2)], 25, False, True, TlsaStatus.MATCH),
+        ([pin(INTERMEDIATE, 2)], 25, True, False, TlsaStatus.NEXT_CA_MISMATCH),
+        ([whole(LEAF)], 25, True, True, TlsaStatus.NEXT_CERTIFICATE_MISMATCH),
+        ([pin(INTERMEDIATE)], 25, True, True, TlsaStatus.MISMATCH),
+        ([pin(LEAF, 2)], 25, True, True, TlsaStatus.MISMATCH),
+        ([pin(ROOT, 2)], 25, True, True, TlsaStatus.MISMATCH),  # the server doesn't send the root
+        ([pin(ROOT, 0)], 443, True, True, None),  # the client has the root
+        ([pin(ROOT, 1)], 443, True, True, TlsaStatus.MISMATCH),
+        ([pin(ROOT, 1)], 25, True, True, None),  # mail servers ignore PKIX-EE
+        ([TlsaRecord(3, 1, 9, b"x")], 25, True, True, None),
+    ],
+)
+def test_records_are_judged_as_dane_clients_judge_them(records, port, keeps_key, keeps_ca, expected):
+    assert evaluate(records, port, [LEAF, INTERMEDIATE], keeps_key=keeps_key, keeps_ca=keeps_ca) is expected
+
+
+def test_ports_are_read_from_an_agents_checks():
+    assert ports_in_check("[::1]:25/smtp localhost:465 [2001:db8::1]:993") == {25, 465, 993}
+
+
+@attrs.frozen
+class MailServer:
+    api: object
+    dns: MemoryLookup
+    id: object
+
+    async def leaf(self):
+        return x509.load_pem_x509_certificate((await self.api.world.certificates.get(self.id)).cert.encode())
+
+    def publish(self, *records):
+        self.dns.records_of[f"{NAME} TLSA"] = [str(record) for record in records]
+
+    async def update(self, **settings):
+        await self.api.world.certificates.update(ALICE, wish(domain=DOMAIN, **settings))
+
+    async def alerts(self):
+        """Run the check, and return the details of the alerts that administrators are notified of, by title."""
+        await self.api.services.tlsa.run_once()
+        alerts = self.api.services.alerts
+        return {
+            alert.title: alert.detail for alert in alerts.of(await alerts.look(), None).values() if "TLSA" in alert.key
+        }
+
+
+@asynccontextmanager
+async def mail_server(**world):
+    """A certificate whose agent checks port 25."""
+    dns = MemoryLookup({})
+    async with open_api(lookup=dns, **world) as api:
+        certificate = (await api.world.certificates.request(ALICE, wish(domain=DOMAIN))).certificate
+        installed = Installed(
+            issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"
+        )
+        api.services.reports.take("alice", Report(host="mx1", certificates=(installed,)))
+        dns.asked.clear()
+        yield MailServer(api, dns, certificate.id)
+
+
+def title(entry):
+    return entry_of(entry).about(DOMAIN)
+
+
+async def test_record_for_a_key_that_changes_alerts_until_the_key_is_kept():
+    async with mail_server() as mail:
+        mail.publish(pin(await mail.leaf()))
+        assert "'reuse_key' is not set" in (await mail.alerts())[title("TLSA next key")]
+        browser = await administrator(mail.api)
+        place = f"?owner=alice&issuer=test&domain={DOMAIN}"
+        await browser.submit(
+            (await browser.get(f"certificate-update{place}")).form("certificate-update"), reuse_key="on"
+        )
+        assert await mail.alerts() == {}
+        await mail.api.world.certificates.renew(mail.id, "test")
+        assert await mail.alerts() == {}
+        section = (await browser.get(f"certificate{place}")).id("dane").text
+        assert all(text in section for text in ("Kept", str(pin(await mail.leaf())), "Matches"))
+
+
+async def test_mismatch_alerts_the_owner_with_the_record_to_publish():
+    async with mail_server() as mail:
+        mail.publish(whole(await mail.leaf()))
+        assert str(pin(await mail.leaf())) in (await mail.alerts())[title("TLSA next certificate")]
+        await mail.api.world.certificates.renew(mail.id, "test")
+        assert str(pin(await mail.leaf())) in (await mail.alerts())[title("TLSA mismatch")]
+        assert title("TLSA mismatch") in (await (await owner(mail.api)).get("")).text
+        assert "TLSA" not in (await (await owner(mail.api, username="bob")).get("")).text
+
+        mail.dns.failing.add(NAME)
+        assert list(await mail.alerts()) == [title("TLSA mismatch")], "a failed lookup keeps the result"
+        mail.dns.failing.clear()
+        mail.publish(pin(await mail.leaf()))
+        await mail.update(reuse_key=True)
+        assert await mail.alerts() == {}
+
+
+@pytest.mark.parametrize("remedy", ["remove the record", "label"])
+async def test_alert_ends_without_a_record_or_with_the_label(remedy):
+    async with mail_server() as mail:
+        mail.publish(pin(LEAF))
+        assert await mail.alerts()
+        if remedy == "label":
+            await mail.update(labels="tlsa_ports=none")
+        else:
+            mail.publish()
+        assert await mail.alerts() == {}
+
+
+async def test_name_without_a_record_is_looked_up_again_after_hours(autojump_clock):
+    async with mail_server() as mail:
+        await mail.alerts()
+        mail.publish(pin(LEAF))
+        assert await mail.alerts() == {}
+        assert mail.dns.asked == [f"{NAME} TLSA"]
+        autojump_clock.jump(6 * 3600 + 1)
+        assert await mail.alerts()
+
+
+async def test_check_can_be_turned_off():
+    async with mail_server(common=Common(tlsa_check=False)) as mail:
+        mail.publish(pin(LEAF))
+        assert (await mail.alerts(), mail.dns.asked) == ({}, [])

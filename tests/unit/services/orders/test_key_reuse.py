@@ -1,0 +1,79 @@
+"""A key that the server generated is kept across renewals on request, and never after it has leaked."""
+
+from __future__ import annotations
+
+import pytest
+
+from acme_manager.domain import formats
+from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.request import Reason
+from acme_manager.errors import InvalidRequest
+from tests.fakes.single_node import SingleNode
+from tests.unit.api.world import open_api
+from tests.unit.services.world import ALICE, open_world, wish
+
+
+@pytest.mark.parametrize("reuse_key", [True, False, None])
+async def test_renewals_and_edits_keep_the_key_only_on_request(reuse_key):
+    async with open_world() as world:
+        first = await world.certificates.request(ALICE, wish(reuse_key=reuse_key))
+        renewed = await world.certificates.renew(first.certificate.id, "test")
+        edited = await world.certificates.update(ALICE, wish(san="www.example.com"))  # leaves out `reuse_key`
+        assert len({first.cert, renewed.cert, edited.cert}) == 3
+        assert len({first.private_key, renewed.private_key, edited.private_key}) == (1 if reuse_key else 3)
+
+
+async def test_setting_is_changed_without_an_order_through_the_api():
+    async with open_api() as api:
+        request = {"domain": "example.com", "issuer": "test"}
+
+        async def send(method, **fields):
+            response = await method("/api/v1/certificate", json=request | fields, headers=api.token())
+            return await response.get_json()
+
+        first = await send(api.client.post)
+        for fields, expected in (({"reuse_key": True}, True), ({"labels": "a=b"}, True), ({"reuse_key": False}, None)):
+            stored = await send(api.client.put, **fields)
+            assert (stored.get("reuse_key"), stored["serial"]) == (expected, first["serial"])
+
+
+@pytest.mark.parametrize(
+    "change", [{"key_type": "ec384"}, {"san": "www.example.com", "revoke": True, "reason": "keyCompromise"}]
+)
+async def test_key_is_replaced_for_another_key_type_or_a_compromise(change):
+    async with open_world() as world:
+        first = await world.certificates.request(ALICE, wish(reuse_key=True))
+        second = await world.certificates.update(ALICE, wish(**change))
+        third = await world.certificates.renew(first.certificate.id, "test")
+        assert first.private_key != second.private_key == third.private_key
+
+
+async def test_key_is_replaced_after_an_earlier_version_was_revoked_for_a_compromise():
+    async with open_world() as world:
+        first = await world.certificates.request(ALICE, wish(reuse_key=True))
+        await world.certificates.renew(first.certificate.id, "test")
+        await world.certificates.update(ALICE, wish(revoke=True, reason=Reason.keyCompromise.name))
+        assert (await world.certificates.renew(first.certificate.id, "test")).private_key != first.private_key
+
+
+async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
+    async with open_api() as api:
+        certificates = api.world.certificates
+        first = await certificates.request(ALICE, wish())
+        api.world.state.tokens.put(ALICE.id, ALICE)
+        installed = Installed(issuer="test", domain="example.com", fingerprint="a" * 64, keep_key=True)
+        api.services.reports.take("alice", Report(host="mx1", certificates=(installed,)), sender=ALICE.id)
+        assert (await certificates.renew(first.certificate.id, "test")).private_key == first.private_key
+        api.world.state.tokens.drop(ALICE.id)
+        assert (await certificates.renew(first.certificate.id, "test")).private_key != first.private_key
+
+
+async def test_setting_waits_until_all_nodes_are_upgraded():
+    class MixedCluster(SingleNode):
+        def format(self):
+            return formats.SIGHTINGS
+
+    async with open_world(cluster=MixedCluster()) as world:
+        with pytest.raises(InvalidRequest, match="once every node"):
+            await world.certificates.request(ALICE, wish(reuse_key=True))
+        await world.certificates.request(ALICE, wish())
