@@ -89,13 +89,13 @@ class HouseCa:
         with suppress(IssuanceFailed):  # it is there; otherwise the next request says what is wrong
             life = {"config": {"max_lease_ttl": "175200h"}}
             await self._pki("sys/mounts").ask("POST", engine.path, {"type": "pki", **life})
+        await engine.ask("POST", "config/crl", _LISTS)  # first, or the first CRLs would expire after three days
         ids = dict[str, str]()
         for one in authorities(bundle):
             told = await engine.ask("POST", "issuers/import/bundle", {"pem_bundle": one})
             ids[one] = [*(told.get("imported_issuers") or ()), *(told.get("existing_issuers") or ())][0]
         await set_distribution_point(engine, ids[signs], crl_base_url)
         await engine.ask("POST", "config/issuers", {"default": ids[signs]})
-        await engine.ask("POST", "config/crl", _LISTS)
         await engine.ask("POST", "config/auto-tidy", _EXPIRED)
         await write_roles(engine)
         await self._ca_records.announce_change()
@@ -124,6 +124,7 @@ async def use_intermediate(storage: Storage, prefix: str, signed: str, now: date
     known, version = await records.get()
     warnings = check_signed(known or "", signed, now)
     await records.put(with_signed(known or "", signed), expected=version)
+    await CaRecords(storage, prefix).announce_change()
     return warnings
 
 

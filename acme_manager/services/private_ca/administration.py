@@ -211,9 +211,7 @@ class PrivateCas:
 
     async def expired_among(self, issuer: str, serials: Collection[int]) -> Collection[int]:
         """Return the serial numbers that have left the CRL because their certificates expired."""
-        ca = self.get(issuer)
-        await ca.published()
-        return await ca.recovery.expired_among(serials)
+        return await self.get(issuer).recovery.expired_among(serials)
 
     async def restore_revocations(self, issuer: str, crl: str) -> RestoredRevocations:
         """Revoke what an earlier CRL (PEM) lists and the current CRL lacks. Also raises InvalidRequest, Conflict."""

@@ -38,7 +38,7 @@ class EngineCa:
         self.records = records
         self.built_in = built_in
         self._clock = clock
-        self._publication = Publication(engine, records, clock)
+        self._publication = Publication(engine, records, clock, built_in=built_in)
         self.revoker = CaRevoker(
             path=path,
             engine=engine,
@@ -54,18 +54,8 @@ class EngineCa:
         self._restore_error = ""
         self._restore_error_until = 0.0
 
-    async def is_set_up(self) -> bool:
-        """Return whether the engine has its CAs. The built-in CA gets its roles after the last import of a CA."""
-        try:
-            await self.engine.ask("LIST", "roles" if self.built_in else "issuers")
-        except IssuanceFailed:
-            return False
-        return True
-
     async def published(self) -> Published:
         """Return the roots and the complete CRLs. Raises Unavailable and IssuanceFailed."""
-        if self.built_in and not await self.is_set_up():
-            raise Unavailable("the private CA is not set up yet. The leader does that within a minute of its start")
         return await self.recovery.complete_publication()
 
     async def trust(self) -> Trust:
@@ -79,7 +69,6 @@ class EngineCa:
 
     async def restore_from(self, crl: str) -> RestoredRevocations:
         """Call `Recovery.restore_from`, and raise an alert if revocations stay lost."""
-        await self.published()
         try:
             result = await self.recovery.restore_from(crl)
         except (IssuanceFailed, Conflict) as error:
@@ -92,7 +81,7 @@ class EngineCa:
 
     async def reconcile(self) -> Mapping[str, int]:
         """Call `Recovery.reconcile`, and raise an alert if the engine refuses. Raises Unavailable."""
-        if not await self.is_set_up():  # the health check of the issuer reports that
+        if not await self._publication.is_set_up():  # the health check of the issuer reports that
             return {}
         try:
             figures = await self.recovery.reconcile()

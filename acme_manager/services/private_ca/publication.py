@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime, timedelta
 
 import msgspec
 import trio
@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from acme_manager.domain.ca_hierarchy import Authority, Crl, is_issued_by, to_pem
 from acme_manager.domain.house_ca import signs_lists
-from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable
+from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
 from acme_manager.issuance.pki_engine import Engine, format_serial
 from acme_manager.ports import Clock, Trust
 from acme_manager.services.private_ca.additions import merge_additions, parse_crl
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.private_ca.shared_run import SharedRun
 
-CACHE_SECONDS = 60.0  # until changes are noticed that somebody has made directly in the engine
+_MAX_CACHE_AGE = timedelta(minutes=1)  # until a CRL is noticed that the engine has built without a request from a node
 _REBUILD_AT_SHARE_LEFT = 1 / 2  # by default, engines let their CRLs expire
 _MERGE_AGAIN_AT_SHARE_LEFT = 1 / 3
 
@@ -70,14 +70,17 @@ class Publication:
     `read` never returns what was current before a change that any node has announced.
     """
 
-    def __init__(self, engine: Engine, records: CaRecords, clock: Clock) -> None:
+    def __init__(self, engine: Engine, records: CaRecords, clock: Clock, *, built_in: bool) -> None:
+        self._built_in = built_in
         self._engine = engine
         self._records = records
         self._clock = clock
         self._cached: Published | None = None
-        self._cached_version = ""
-        self._cached_until = -math.inf
+        self._cached_state: object = None
+        self._certificates: dict[str, x509.Certificate] = {}  # by issuer ID
+        self._cached_at: datetime
         self._crls: dict[str, _CachedCrl] = {}  # by CRL scope
+        self._rebuilding = trio.Lock()
         self.read = SharedRun(self._read_if_changed)  # shared, because the route that serves the result is public
         self.rebuild_error = ""
         """Why the engine has failed to rebuild its CRLs; empty after a rebuild has succeeded."""
@@ -87,7 +90,8 @@ class Publication:
     async def rebuild(self) -> None:
         """Have the engine rebuild its CRLs. Lacking the permission is no error here: the engine may do so by itself."""
         try:
-            await self._engine.ask("GET", "crl/rotate")
+            async with self._rebuilding:
+                await self._engine.ask("GET", "crl/rotate")
         except AccountRefused:
             return
         except (IssuanceFailed, StorageUnavailable) as error:
@@ -95,16 +99,32 @@ class Publication:
             raise
         self.rebuild_error = ""
 
+    def invalidate(self) -> None:
+        """Make the next `read` fetch the CRLs from the engine."""
+        self._cached_state = None
+
+    async def is_set_up(self) -> bool:
+        """Return whether the engine has its CAs. The built-in CA gets its roles after the last import of a CA."""
+        try:
+            await self._engine.ask("LIST", "roles" if self._built_in else "issuers")
+        except IssuanceFailed:
+            return False
+        return True
+
     async def _read_if_changed(self) -> Published:
+        if self._built_in and not await self.is_set_up():
+            raise Unavailable("the private CA is not set up yet. The leader does that within a minute of its start")
         version = await self._records.version()
-        if self._cached is None or version != self._cached_version or trio.current_time() > self._cached_until:
-            self._cached = await self._read()
-            self._cached_version = version
-            self._cached_until = trio.current_time() + CACHE_SECONDS
+        authorities, signers = await self._read_authorities()
+        state = (version, authorities, signers)
+        now = self._clock.now()  # the wall clock, so that a CRL is rebuilt at once if the clock jumps past its expiry
+        if self._cached is None or state != self._cached_state or abs(now - self._cached_at) > _MAX_CACHE_AGE:
+            self._cached = await self._read(authorities, signers)
+            self._cached_state = state
+            self._cached_at = now
         return self._cached
 
-    async def _read(self) -> Published:
-        authorities, signers = await self._read_authorities()
+    async def _read(self, authorities: Sequence[Authority], signers: Mapping[str, str]) -> Published:
         crls = await self._read_engine_crls(signers)
         if any(crl.share_left(self._clock.now()) < _REBUILD_AT_SHARE_LEFT for crl in crls.values()):
             with suppress(IssuanceFailed, StorageUnavailable):  # the old CRL is better than none; this raises an alert
@@ -112,7 +132,11 @@ class Publication:
             crls = await self._read_engine_crls(signers)
         self._crls = await self._with_additions(crls, signers)
         merged = {signers[scope]: cached.merged for scope, cached in self._crls.items()}
-        authorities = [replace(ca, crl=merged.get(ca.issuer_id)) for ca in authorities]
+        retired_roots = await self._records.retired_roots()
+        authorities = [
+            replace(ca, crl=merged.get(ca.issuer_id), retired=ca.retired or ca.certificate in retired_roots)
+            for ca in authorities
+        ]
         roots = dict.fromkeys(to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
         pems = [*await self._records.offline_root_crls(), *(crl.pem for crl in merged.values())]
         trust = Trust(roots="".join(roots), revoked="".join(f"{pem}\n" for pem in pems))
@@ -120,19 +144,23 @@ class Publication:
 
     async def _read_authorities(self) -> tuple[list[Authority], dict[str, str]]:
         """Return the CAs without their CRLs, and by CRL scope the ID of the issuer that signs the CRL."""
-        retired_roots = await self._records.retired_roots()
         authorities = list[Authority]()
         signers = dict[str, str]()
         for issuer_id, listed in (await self._engine.ask("LIST", "issuers"))["key_info"].items():
-            issuer = await self._engine.ask("GET", f"issuer/{issuer_id}/json")
-            certificate = x509.load_pem_x509_certificate(issuer["certificate"].encode())
+            certificate = await self._certificate_of(issuer_id)
             authority = Authority(issuer_id=issuer_id, certificate=certificate, is_default=listed["is_default"])
-            if authority.is_root and (certificate in retired_roots or await self._is_revoked(authority)):
+            if authority.is_root and await self._is_revoked(authority):
                 authority = replace(authority, retired=True)
             if listed.get("key_id") and signs_lists(certificate):
                 signers.setdefault(authority.crl_scope, issuer_id)
             authorities.append(authority)
         return authorities, signers
+
+    async def _certificate_of(self, issuer_id: str) -> x509.Certificate:
+        if issuer_id not in self._certificates:
+            issuer = await self._engine.ask("GET", f"issuer/{issuer_id}/json")
+            self._certificates[issuer_id] = x509.load_pem_x509_certificate(issuer["certificate"].encode())
+        return self._certificates[issuer_id]
 
     async def _is_revoked(self, root: Authority) -> bool:
         """Return whether `issuer/:ref/revoke` was called for a root. No CRL lists a root.

@@ -135,9 +135,11 @@ class Recovery:
 
     async def expired_among(self, serials: Collection[int]) -> set[int]:
         """As the leader, return the serial numbers that have left the CRL because their certificates expired."""
-        published = await self.complete_publication()
-        if not self._expired.issuperset(serials) and published.trust.revoked != self._expired_known_for:
-            await self._refresh_expired()
+        if not self._expired.issuperset(serials):
+            self._publication.invalidate()  # the agent may have got a newer CRL from another node
+            published = await self.complete_publication()
+            if published.trust.revoked != self._expired_known_for:
+                await self._refresh_expired()
         return self._expired.intersection(serials)
 
     async def restore_from(self, pem: str) -> RestoredRevocations:
@@ -146,6 +148,7 @@ class Recovery:
         The CA's signature on the CRL proves that the serial numbers were revoked, so any agent may send it.
         """
         async with self._restoring:  # after a restore, all agents send the same CRL
+            self._publication.invalidate()  # as in `expired_among`
             published = await self.complete_publication()
             signer, this_update, entries = await aside(len(pem) > LARGE_CRL_BYTES, _read_proof, pem, published)
             if signer is None or signer.crl is None or signer.certificate.not_valid_after_utc <= self._clock.passed():

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 
 import attrs
+import trio
 from cryptography import x509
 
 from acme_manager.domain import formats
@@ -19,6 +20,8 @@ from acme_manager.services.private_ca.records import MAX_CONCURRENCY, CaRecords
 from acme_manager.services.private_ca.shared_run import SharedRun
 from acme_manager.structure import included, together
 
+# The engine holds these requests while it builds a CRL. They must not take all four connections to storage.
+_MAX_OPEN_REVOKE_REQUESTS = 2
 _EXPIRY_MARGIN = timedelta(minutes=1)  # the engine does not revoke a certificate that is about to expire by its clock
 
 
@@ -56,6 +59,7 @@ class CaRevoker:
         self._clock = clock
         self._storage_format = storage_format
         self._waiting: list[_Request] = []
+        self._sending = trio.Semaphore(_MAX_OPEN_REVOKE_REQUESTS)
         self._publish = SharedRun(self._revoke_waiting)
 
     async def revoke(self, certificate: x509.Certificate) -> bool:
@@ -122,7 +126,8 @@ class CaRevoker:
         stored = await stored_certificate(self._engine, request.certificate.serial_number)
         if stored is None or not stored.revoked:
             try:  # by PEM, which also works for a role with `no_store`, and in a new engine after a restore
-                answer = await self._engine.ask("POST", "revoke", {"certificate": to_pem(request.certificate)})
+                async with self._sending:
+                    answer = await self._engine.ask("POST", "revoke", {"certificate": to_pem(request.certificate)})
             except IssuanceFailed as error:
                 request.error = error
             else:

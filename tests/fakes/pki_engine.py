@@ -1,0 +1,56 @@
+"""A private CA for a node in memory, on a real PKI engine or on a stand-in that has only a root and a CRL."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import attrs
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from prometheus_client import CollectorRegistry
+
+from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.errors import AccountRefused
+from acme_manager.issuance.metrics import IssuanceMetrics
+from acme_manager.issuance.pki_engine import Engine
+from acme_manager.issuance.vault_pki import PkiIssuer
+from acme_manager.services.base import Base
+from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.services.private_ca.engine_ca import EngineCa
+from acme_manager.services.private_ca.records import CaRecords
+from tests.fakes.crl_ca import CrlCa
+
+_CA = CrlCa()
+ROOT_FINGERPRINT = x509.load_pem_x509_certificate(_CA.root.encode()).fingerprint(SHA256()).hex()
+
+
+class RootOnlyEngine:
+    """Shows its root and its CRL, and denies everything else."""
+
+    async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+        match method, path:
+            case "LIST", "issuers":
+                return {"key_info": {"root": {"is_default": True, "key_id": "key"}}}
+            case "GET", "issuer/root/json":
+                return {"certificate": _CA.root}
+            case "GET", "issuer/root/crl":
+                return {"crl": _CA.crl(datetime.now(UTC), [0xABC])}
+        raise AccountRefused(f"storage denies {method} on pki/{path}")
+
+    async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
+        return {}
+
+
+def add_private_ca(base: Base, name: str, engine: Engine, *, built_in: bool = False) -> EngineCa:
+    """Configure an issuer for the role `clients` of the engine `pki`, as the composition root does."""
+    records = CaRecords(base.storage, base.prefix)
+    ca = EngineCa("pki", engine, records, base.clock, storage_format=lambda: base.ring.format(), built_in=built_in)  # noqa: PLW0108 tests replace it
+    config = IssuerConfig(name=name, type=VAULT_PKI, role="clients")
+    issuer = PkiIssuer(config, engine, IssuanceMetrics.on(CollectorRegistry()), base.clock, ca, built_in=built_in)
+    settings = base.context.settings
+    others = {other: ConfiguredIssuer(settings.issuers[other], base.issuers.get(other)) for other in settings.issuers}
+    settings.go_by(attrs.evolve(settings.config, issuers={**settings.issuers, name: config}))
+    base.issuers.replace({**others, name: ConfiguredIssuer(config, issuer)})
+    return ca
