@@ -14,6 +14,8 @@ import attrs
 import httpx
 import structlog
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 
 from acme_manager.client.server.manager import Manager, ManagerRefused, ManagerUnavailable
 from acme_manager.domain.crl_bundle import Crl, CrlSigner, parse_crl_bundle
@@ -39,10 +41,11 @@ class CrlSelection:
 
 @attrs.define(kw_only=True, eq=False)
 class CrlSelector:
-    """Selects the CRLs of one issuer in one run."""
+    """Selects the CRLs of one issuer in one run. `roots` are the root certificates that the host is going to trust."""
 
     issuer: str
     installed: Mapping[CrlSigner, Crl]
+    roots: Sequence[x509.Certificate]
     manager: Manager
     clock: Clock
     # Serial numbers that need not stay in a CRL, because their certificates have expired.
@@ -52,7 +55,8 @@ class CrlSelector:
     async def select(self, bundle: str) -> CrlSelection:
         """Select from the server's bundle (PEM). Raises ManagerUnavailable and ManagerRefused.
 
-        The CRL of a CA that is no longer in the bundle is removed: services refuse all clients of a CA without a CRL.
+        The CRL of a CA that is no longer in the bundle is removed, which makes services refuse that CA's clients.
+        The CRL of a trusted root is kept instead.
         """
         try:
             offered = await _parse_offered(bundle)
@@ -118,9 +122,23 @@ class CrlSelector:
             problems.append(problem)
             if installed is not None:
                 chosen.append(installed)
+        offered_signers = {crl.signer for crl in offered}
+        for signer, installed in self.installed.items():
+            if signer not in offered_signers and self._is_signed_by_a_root(installed):
+                chosen.append(installed)
+                problems.append(
+                    f"the server sent no CRL for the root '{signer.name}', so the installed CRL was kept. "
+                    "On the server, run `acme-manager-server storage ca-signed root.crl`"
+                )
         if problems and not self.installed:  # a first file with only some CRLs of the chain would refuse every client
             return CrlSelection(problems=problems)
         return CrlSelection(crls=chosen, problems=problems)
+
+    def _is_signed_by_a_root(self, crl: Crl) -> bool:
+        keys = (root.public_key() for root in self.roots if root.subject == crl.parsed.issuer)
+        return any(
+            isinstance(key, CertificateIssuerPublicKeyTypes) and crl.parsed.is_signature_valid(key) for key in keys
+        )
 
     def _why_not_yet_valid(self, offered: Crl) -> str:
         if offered.this_update <= self.clock.now():

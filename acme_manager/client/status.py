@@ -19,7 +19,9 @@ from acme_manager.client.planning import FileState, OnDisk, Unknown
 from acme_manager.client.record.record import Handover, Notes
 from acme_manager.client.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, Runner, RunView
 from acme_manager.client.tables import StatusRow, days_until, row_of, show_certificates
+from acme_manager.client.trust import expiry_warning, most_urgent_crls, trust_name
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.tlsa import SMTP_PORT, owner_names, ports_in_check, record_to_publish
 from acme_manager.domain.verification import NameStatus
@@ -50,10 +52,16 @@ async def show_status(runner: Runner, names: Collection[str]) -> int:
         notes = tools.state_file.notes
         verification = await runner.verifier.verify(tools.config, view.situation.disk, tools.server_time)
         to_do = {**view.undone, _THIS_HOST: "; ".join(_host_problems(view))}
+        crls = {trust_name(crl.issuer): crl for crl in await most_urgent_crls(tools.config.common.certificate_dir)}
+        for name, crl in crls.items():
+            to_do[name] = expiry_warning(crl, tools.clock.now(), agent_stopped=_is_idle(notes, tools.now)) or to_do.get(
+                name, ""
+            )
         to_do = {subject: text for subject, text in to_do.items() if text}
-        subjects = dict.fromkeys([*tools.config.wanted, *view.situation.disk, *to_do])
+        subjects = dict.fromkeys([*tools.config.wanted, *view.situation.disk, *crls, *to_do])
         selected = [subject for subject in subjects if not names or subject in names]
         rows = await trio.to_thread.run_sync(_rows, view, verification, selected, to_do)
+        rows = [_with_crl(row, crls.get(row.certificate), tools.clock.now()) for row in rows]
         if runner.flags.json:
             show_certificates(rows, as_json=True)
         else:
@@ -139,6 +147,13 @@ def _rows(
             row = replace(row, served=served, verification=_verification_code(results[identity]))
         rows.append(row)
     return rows
+
+
+def _with_crl(row: StatusRow, crl: InstalledCrl | None, now: datetime) -> StatusRow:
+    """Return the row of an issuer's trust files with the expiry of its CRL; any other row is unchanged."""
+    if crl is None:
+        return row
+    return replace(row, installed="yes", days_left=days_until(crl.expires_at, now))
 
 
 def _row_from_files(view: RunView, identity: str) -> StatusRow:

@@ -23,7 +23,7 @@ from acme_manager.client.record.record import Delivery, Notes
 from acme_manager.client.server.manager import ManagerRefused, ManagerUnavailable
 from acme_manager.client.tools import Tools
 from acme_manager.domain.crl_bundle import Crl, parse_crl_bundle
-from acme_manager.domain.installed_crl import InstalledCrl, describe_expiry, most_urgent_by_issuer
+from acme_manager.domain.installed_crl import InstalledCrl, describe_expiry
 from acme_manager.domain.report import MAX_CRLS
 from acme_manager.domain.times import rfc3339
 from acme_manager.files import replacement
@@ -60,7 +60,7 @@ class TrustFiles:
             if reasons:
                 self._failed_issuers.add(issuer)
             problems += [f"{trust_name(issuer)}: {reason}" for reason in reasons]
-        crls = most_urgent_by_issuer(await installed_crls(common.certificate_dir))
+        crls = await most_urgent_crls(common.certificate_dir)
         tools.metrics.crls.show(crls)
         for crl in crls:
             if warning := expiry_warning(crl, tools.clock.now()):
@@ -69,7 +69,7 @@ class TrustFiles:
 
     async def for_report(self, certificate_dir: Path | None) -> tuple[InstalledCrl, ...]:
         """Return the installed CRLs as a report lists them."""
-        crls = sorted(await installed_crls(certificate_dir), key=InstalledCrl.warning_at)[:MAX_CRLS]
+        crls = sorted(await _installed_crls(certificate_dir), key=InstalledCrl.warning_at)[:MAX_CRLS]
         return tuple(attrs.evolve(crl, update_failed=crl.issuer in self._failed_issuers) for crl in crls)
 
 
@@ -78,7 +78,15 @@ def trust_name(issuer: str) -> str:
     return f"{issuer}/CA"
 
 
-async def installed_crls(certificate_dir: Path | None) -> Sequence[InstalledCrl]:
+async def most_urgent_crls(certificate_dir: Path | None) -> Sequence[InstalledCrl]:
+    """Return, for each issuer, the installed CRL that causes a warning first."""
+    by_issuer = dict[str, InstalledCrl]()
+    for crl in sorted(await _installed_crls(certificate_dir), key=InstalledCrl.warning_at):
+        by_issuer.setdefault(crl.issuer, crl)
+    return list(by_issuer.values())
+
+
+async def _installed_crls(certificate_dir: Path | None) -> Sequence[InstalledCrl]:
     """Return all installed CRLs that have an expiry time."""
     if certificate_dir is None:
         return []
@@ -99,15 +107,19 @@ def expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped: bool = Fa
 
 async def _update_issuer(tools: Tools, folder: Path, issuer: str) -> Sequence[str]:
     """Install what is usable of an issuer's roots and CRLs, and return why anything else was not installed."""
-    roots, crl_bundle = await tools.manager.trust(issuer)
+    roots_pem, crl_bundle = await tools.manager.trust(issuer)
+    roots = _parse_roots(roots_pem)
+    trusted_roots = roots or _parse_roots(await trio.to_thread.run_sync(read, folder / _ROOTS_FILE))
     installed = await trio.to_thread.run_sync(_read_crls, folder / _CRL_FILE)
     by_signer = {crl.signer: crl for crl in installed}
-    selector = CrlSelector(issuer=issuer, installed=by_signer, manager=tools.manager, clock=tools.clock)
+    selector = CrlSelector(
+        issuer=issuer, installed=by_signer, roots=trusted_roots, manager=tools.manager, clock=tools.clock
+    )
     selection = await selector.select(crl_bundle)
     problems = list(selection.problems)
     files = dict[Path, str]()
-    if _has_certificates(roots):
-        files[folder / _ROOTS_FILE] = roots
+    if roots:
+        files[folder / _ROOTS_FILE] = roots_pem
     else:
         problems.append(
             f"the server sent no readable root certificate, so {_ROOTS_FILE} was not written. "
@@ -131,12 +143,13 @@ async def _install(tools: Tools, issuer: str, files: Mapping[Path, str]) -> None
     _log.info("trust files installed", issuer=issuer, files=", ".join(path.name for path in changed))
 
 
-def _has_certificates(pem: str) -> bool:
+def _parse_roots(pem: str) -> Sequence[x509.Certificate]:
+    """Return the certificates of a PEM text; none if any part of it is damaged."""
     try:
         certificates = x509.load_pem_x509_certificates(pem.encode())
     except (ValueError, x509.InvalidVersion):
-        return False
-    return len(certificates) == pem.count("-----BEGIN")
+        return []
+    return certificates if len(certificates) == pem.count("-----BEGIN") else []
 
 
 def _issuers_with_crl(certificate_dir: Path) -> Sequence[str]:

@@ -6,7 +6,6 @@ half of its lifetime, so a healthy host never reaches the warning time, however 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 
 import attrs
@@ -48,14 +47,6 @@ class InstalledCrl:
         if agent_stopped:
             return full_notice
         return max(full_notice, self.overdue_at)
-
-
-def most_urgent_by_issuer(crls: Iterable[InstalledCrl]) -> list[InstalledCrl]:
-    """Return, for each issuer, the CRL that causes a warning first."""
-    by_issuer = dict[str, InstalledCrl]()
-    for crl in sorted(crls, key=InstalledCrl.warning_at):
-        by_issuer.setdefault(crl.issuer, crl)
-    return list(by_issuer.values())
 
 
 def describe_expiry(expires_at: datetime, *, expired: bool) -> str:

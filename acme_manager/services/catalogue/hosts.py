@@ -96,7 +96,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_ours(self) -> bool:
         """Whether it has something to do with us: its agent may have the token of another owner by now."""
-        return any(one.use is not HostUse.GONE for one in self.certificates)
+        return bool(self.crls) or any(one.use is not HostUse.GONE for one in self.certificates)
 
     @property
     def needs_attention(self) -> bool:

@@ -108,6 +108,8 @@ async def test_where_only_tls_is_served_browsers_are_led_there_and_programs_told
                 assert answer.headers["Connection"] == "close"
             challenge = await client.get("/.well-known/acme-challenge/x")  # CAs come without TLS
             assert challenge.json()["type"] == "/problems/challenge-not-found"
+            crl = await client.get("/crl/00.crl")  # and so do clients that download a CRL
+            assert (crl.status_code, "key identifier" in crl.text) == (404, True)
 
 
 async def test_cas_get_their_answers_also_where_clients_need_a_certificate(tmp_path: Path) -> None:

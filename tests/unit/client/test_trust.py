@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 from datetime import timedelta
 from pathlib import Path
@@ -11,8 +12,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from acme_manager.client.record.state_file import StateFile
-from acme_manager.client.run import INCOMPLETE, OK
+from acme_manager.client.run import INCOMPLETE, OK, UNREACHABLE
 from acme_manager.client.server.manager import ManagerRefused, ManagerUnavailable
+from acme_manager.client.subcommands import Subcommands
+from acme_manager.domain.times import rfc3339
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.client.world import Host, Server, host
 
@@ -187,6 +190,20 @@ async def test_with_an_old_server_the_crl_number_tells_a_restore_from_a_clean_up
     assert host.text(CRL) == tidied
 
 
+async def test_missing_crl_is_kept_while_its_root_is_trusted(host, ca):
+    await host.run()
+    root_crl = host.text(CRL)
+    successor = CrlCa()
+    successor_crl = successor.crl(host.clock.at)
+    host.server.trust_bundle = ca.root + successor.root, successor_crl
+    [problem] = (await host.run()).problems
+    assert "no CRL for the root" in problem
+    assert host.text(CRL) == successor_crl + root_crl
+    host.server.trust_bundle = successor.root, successor_crl
+    assert (await host.run()).code == OK
+    assert host.text(CRL) == successor_crl
+
+
 async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
     installed = publish(host, ca, [1], number=5)
     await host.run()
@@ -210,6 +227,30 @@ async def test_crl_with_100000_entries_is_compared(host, ca, monkeypatch):
     assert "lacks 50,000" in problem
     restore.assert_awaited_once_with("private", installed)
     assert host.text(CRL) == installed
+
+
+async def test_run_status_and_metrics_warn_while_the_servers_are_down(host, ca, capsys):
+    async def status():
+        await Subcommands(runner=host.runner(json=True)).status([])
+        return next(row for row in json.loads(capsys.readouterr().out) if row["certificate"] == "private/CA")
+
+    expiry = host.clock.at + 14 * DAY
+    await host.run()
+    assert host.server.reports[-1]["crls"] == [
+        {"issuer": "private", "this_update": rfc3339(host.clock.at), "next_update": rfc3339(expiry)}
+    ]
+    capsys.readouterr()
+    row = await status()
+    assert (row["days_left"], row["to_do"]) == (14, None)
+    host.server.away = True
+    host.clock.at = expiry - 3.5 * DAY
+    warning = f"expires on {expiry:%Y-%m-%d %H:%M} UTC"
+    assert warning in (await status())["to_do"]
+    result = await host.run()
+    assert result.code == UNREACHABLE
+    assert any(warning in problem for problem in result.problems)
+    assert host.counted("local_crl_expiry_timestamp_seconds", issuer="private") == expiry.timestamp()
+    assert host.counted("local_crl_warning_timestamp_seconds", issuer="private") == (expiry - 4 * DAY).timestamp()
 
 
 @pytest.mark.parametrize("lifetime", [HOUR, 3 * DAY, 14 * DAY])
