@@ -64,7 +64,12 @@ _WITH_VAULT = ("all", "programs")
 # The contract of storage, through a standby; log-ins; the manual. All that nodes want of it goes through that contract:
 # a cluster with agents is for long runs.
 _ON_VAULT = tuple(f"tests/integration/storage/test_{one}.py" for one in ("cluster", "docs", "login"))
-_ON_VAULT_TOO = ("tests/integration/agent/test_fleet.py", "tests/integration/agent/test_new_key_after_revocation.py")
+_ON_VAULT_TOO = (
+    "tests/integration/agent/test_fleet.py",
+    "tests/integration/agent/test_new_key_after_revocation.py",
+    "tests/integration/issuance/test_crl_warnings.py",
+    "tests/integration/issuance/test_private_ca_standards.py",
+)
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _SKIPPED = re.compile(r"SKIPPED \[(\d+)\]")
 _LACKS = re.compile(r"(\S+) is not installed: ([^;]+)")

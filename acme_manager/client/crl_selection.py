@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from datetime import timedelta
+from typing import cast
 
 import attrs
 import httpx
@@ -135,10 +136,9 @@ class CrlSelector:
         return CrlSelection(crls=chosen, problems=problems)
 
     def _is_signed_by_a_root(self, crl: Crl) -> bool:
-        keys = (root.public_key() for root in self.roots if root.subject == crl.parsed.issuer)
-        return any(
-            isinstance(key, CertificateIssuerPublicKeyTypes) and crl.parsed.is_signature_valid(key) for key in keys
-        )
+        candidates = (root for root in self.roots if root.subject == crl.parsed.issuer)
+        keys = (cast("CertificateIssuerPublicKeyTypes", root.public_key()) for root in candidates)
+        return any(crl.parsed.is_signature_valid(key) for key in keys)
 
     def _why_not_yet_valid(self, offered: Crl) -> str:
         if offered.this_update <= self.clock.now():

@@ -54,9 +54,9 @@ async def show_status(runner: Runner, names: Collection[str]) -> int:
         to_do = {**view.undone, _THIS_HOST: "; ".join(_host_problems(view))}
         crls = {trust_name(crl.issuer): crl for crl in await most_urgent_crls(tools.config.common.certificate_dir)}
         for name, crl in crls.items():
-            to_do[name] = expiry_warning(crl, tools.clock.now(), agent_stopped=_is_idle(notes, tools.now)) or to_do.get(
-                name, ""
-            )
+            warning = expiry_warning(crl, tools.clock.now(), agent_stopped=_is_idle(notes, tools.now))
+            if warning:
+                to_do[name] = warning
         to_do = {subject: text for subject, text in to_do.items() if text}
         subjects = dict.fromkeys([*tools.config.wanted, *view.situation.disk, *crls, *to_do])
         selected = [subject for subject in subjects if not names or subject in names]

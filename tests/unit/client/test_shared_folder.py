@@ -6,7 +6,6 @@ import socket
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,7 +15,8 @@ from acme_manager.client.files.certificate_files import CertificateFiles
 from acme_manager.client.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.client.tools import Tools
 from acme_manager.domain.chain import Parts
-from tests.unit.client.world import Host, Server, host
+from tests.fakes.crl_ca import CrlCa
+from tests.unit.client.world import Host, host
 
 __all__ = ["host"]
 
@@ -58,7 +58,8 @@ async def test_each_reloads_its_services_once_when_another_has_changed_their_fil
 
     # One more file, and a list of a CA.
     assert [await told("a", formats=["der"]), await told("b", formats=["der"])] == [(OK, "a"), (OK, "b")]
-    monkeypatch.setattr(Server, "trust", AsyncMock(return_value=("root", "revoked")))
+    ca = CrlCa()
+    host.server.trust_bundle = ca.root, ca.crl(host.clock.at)
     both = {"formats": ["der"], "trust": ("house",)}
     assert [await told("b", **both), await told("a", **both), await told("b", **both)] == [
         (OK, "b"),
