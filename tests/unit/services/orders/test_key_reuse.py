@@ -64,7 +64,7 @@ async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
         installed = Installed(issuer="test", domain="example.com", fingerprint="a" * 64, keep_key=True)
         api.services.reports.take("alice", Report(host="mx1", certificates=(installed,)), sender=ALICE.id)
         assert (await certificates.renew(first.certificate.id, "test")).private_key == first.private_key
-        api.world.state.tokens.drop(ALICE.id)
+        api.world.state.tokens.remove(ALICE.id)
         assert (await certificates.renew(first.certificate.id, "test")).private_key != first.private_key
 
 
