@@ -167,6 +167,8 @@ issuer:
   #   type: vault-pki
   #   role: clients
   #   engine: pki
+  #   default_days: 30  # lifetime if a request sets none. Default: max_days, or else that of the CA
+  #   max_days: 90  # longer requests are shortened. Default: no limit but that of the CA
   #   restricted: true  # only for tokens and teams that name this issuer. Default: false
 
 # Named sets of variables for DNS providers. A request or an issuer specifies a set in dns_challenge; if it specifies a

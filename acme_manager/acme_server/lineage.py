@@ -16,24 +16,26 @@ from operator import attrgetter
 
 import attrs
 import structlog
+import trio
 
 from acme_manager.acme_server.accounts import AcmeAccounts
 from acme_manager.acme_server.jws import decoded
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.issued import ClientOrder, continued, kind_of
+from acme_manager.domain.issued import ClientOrder, continued, kind_of, others_in
 from acme_manager.domain.keys import certificate_id as id_of
 from acme_manager.domain.names import Identifier, names_at_once
 from acme_manager.domain.planning import client_due, life_of
 from acme_manager.domain.times import milliseconds
-from acme_manager.errors import CertificateNotFound, Outdated
+from acme_manager.errors import CertificateNotFound, Outdated, Unavailable
 from acme_manager.ports import Clock
 from acme_manager.services.activity.fetches import Fetches
 from acme_manager.services.assembly import Services
 from acme_manager.services.shared import Index
 from acme_manager.services.state import State
 
+READ_TIMEOUT_SECONDS = 2.0
 _RANDOM = 16  # digits of a serial number that no two CAs give: public ones have 64 random bits at least
 
 
@@ -63,6 +65,18 @@ class Serials:
             found = [one.certificate for one in stored if id_of(one.cert).partition(".")[0] == issuer]
         return next(reversed(found), None)
 
+    async def find_exactly(self, certificate_id: str) -> Certificate | None:
+        """Like `find`, but always compare the authority key identifier too, unless storage is unavailable."""
+        record = await self.find(certificate_id)
+        if record is None:
+            return None
+        with trio.move_on_after(READ_TIMEOUT_SECONDS), suppress(Unavailable, CertificateNotFound, ValueError):
+            stored = await self._read(record.id)
+            leaves = (stored.cert, *(earlier.cert for earlier in others_in(stored)))
+            if not any(has_id(leaf, certificate_id) for leaf in leaves):
+                return None
+        return record
+
     async def sharing(self, names: Collection[Identifier]) -> list[Certificate]:
         """Return the certificates that have one of these names, those with the most of them first."""
         wanted, found = {one.value for one in names}, list[tuple[int, Certificate]]()
@@ -79,6 +93,17 @@ def serial_in(certificate_id: str) -> str:
         if issuer and serial:
             return f"{int.from_bytes(decoded(serial, 'the serial number')):x}"
     return ""
+
+
+def authority_in(certificate_id: str) -> str:
+    """Return the authority key identifier in an identifier as in RFC 9773, in base64url without padding."""
+    return certificate_id.partition(".")[0].rstrip("=")
+
+
+def has_id(leaf: str, certificate_id: str) -> bool:
+    """Return whether a PEM leaf has an identifier as in RFC 9773. Raises ValueError."""
+    own = id_of(leaf)
+    return authority_in(own) == authority_in(certificate_id) and serial_in(own) == serial_in(certificate_id)
 
 
 _UNSAFE = re.compile(r"[^a-z0-9.-]")

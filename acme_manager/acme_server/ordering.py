@@ -9,7 +9,7 @@ import base64
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import attrs
@@ -23,12 +23,14 @@ from acme_manager.acme_server.jws import decoded, text_of
 from acme_manager.acme_server.lineage import Lineage, serial_in
 from acme_manager.acme_server.orders import AcmeOrders
 from acme_manager.acme_server.problems import PREFIX, REGISTER_AGAIN, AcmeProblem, Refusal, problem_of
-from acme_manager.acme_server.records import AccountStatus, AcmeAccount, AcmeOrder, OrderStatus, content_of
+from acme_manager.acme_server.records import AccountStatus, AcmeAccount, AcmeOrder, OrderStatus, content_of, expiry_of
+from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams, StoredCertificate
 from acme_manager.domain.keys import Csr, asks_for_client_auth, belong_together, check_csr, parse_csr, read_csr
 from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.pasted import csr_as_sent
+from acme_manager.domain.planning import MAX_LIFETIME_DAYS
 from acme_manager.domain.request import listed
 from acme_manager.domain.restrictions import allows_issuer, refused_names
 from acme_manager.domain.times import milliseconds
@@ -60,6 +62,15 @@ _MOST_OPEN = 300  # orders of an account that have not ended
 _PATIENCE = 300.0  # seconds to go on while a CA or storage is unavailable: clients wait no longer
 _ABSENCE = 30.0  # seconds in which a client asks for its order again
 _SHORTEST, _LONGEST = 1.0, 15.0  # seconds between attempts
+
+
+@attrs.frozen(kw_only=True)
+class _Lifetime:
+    """The fields of an AcmeOrder that follow from its `notAfter`."""
+
+    days: int = 0
+    not_after: int = 0
+    granted_not_after: int = 0
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -118,6 +129,7 @@ class Ordering:
         if facts.profiles and profile and profile not in facts.profiles:
             known = ", ".join(sorted(facts.profiles))
             raise AcmeProblem("invalidProfile", f"the CA '{issuer}' does not offer '{profile}', only: {known}")
+        lifetime = _lifetime_of_order(wanted, settings.issuers[issuer], facts, now)
         certificate = Certificate(
             owner=token.username,
             name=name,
@@ -125,7 +137,7 @@ class Ordering:
             domain=names[0].value,
             san=",".join(one.value for one in names[1:]),
             profile=profile,
-            days=_days(wanted.get("notAfter"), now) if known_ca(facts.caa_identities).takes_lifetime else 0,
+            days=lifetime.days,
             acme_account=account.id,
         )
         self._authorize(token, certificate)
@@ -137,7 +149,9 @@ class Ordering:
             names=tuple(one.value for one in names),
             certificate=certificate.id.key,
             profile=profile,
-            days=certificate.days,
+            days=lifetime.days,
+            not_after=lifetime.not_after,
+            granted_not_after=lifetime.granted_not_after,
             replaces=replaces,
             client=client,
             created_at=milliseconds(now),
@@ -310,7 +324,8 @@ class Fulfilment:
     async def _fulfil(self, order: AcmeOrder) -> None:
         try:
             stored = await self._issued(order)
-            ended = replace(order, serial=stored.certificate.serial, csr="")
+            granted = expiry_of(stored.certificate) if order.not_after else 0
+            ended = replace(order, serial=stored.certificate.serial, csr="", granted_not_after=granted)
         except AcmeManagerError as error:
             ended = replace(order, error=Refusal.of(problem_of(error)), csr="")
         except Exception:  # noqa: BLE001 a bug in one order must not end the others; its client is told
@@ -377,6 +392,7 @@ class Fulfilment:
             order=order.id,
             client=order.client,
             replaces=serial_in(order.replaces),
+            not_after=order.not_after,
         )
 
     async def _check_place(self, order: AcmeOrder) -> None:
@@ -460,13 +476,33 @@ def _about(one: Identifier) -> Mapping[str, Any]:
     return {"type": f"{PREFIX}rejectedIdentifier", "detail": told, "identifier": identifier}
 
 
-def _days(not_after: object, now: datetime) -> int:
-    """Return the lifetime that a client asks for, in days; 0 if it leaves that to the CA."""
+def _requested_expiry(not_after: object, now: datetime) -> datetime | None:
+    """Return the `notAfter` of an order. None if it is missing or past: Go clients send the year 1 for none."""
     try:
-        seconds = (datetime.fromisoformat(str(not_after)) - now).total_seconds()
+        requested = datetime.fromisoformat(str(not_after).upper())  # RFC 3339 allows a lower-case t and z
+        return min(requested, now + timedelta(days=MAX_LIFETIME_DAYS)) if requested > now else None
     except (ValueError, TypeError):  # no time, or one without a zone
-        return 0
-    return max(1, round(seconds / 86400)) if seconds > 0 else 0
+        return None
+
+
+def _takes_lifetime(config: IssuerConfig, facts: IssuerFacts) -> bool:
+    """Return whether a CA accepts a lifetime. Configured lifetimes say so for an ACME CA that we don't know."""
+    known = known_ca(facts.caa_identities).takes_lifetime
+    if known is not None:
+        return known
+    return config.type == VAULT_PKI or bool(config.default_days or config.max_days)
+
+
+def _lifetime_of_order(wanted: Mapping[str, Any], config: IssuerConfig, facts: IssuerFacts, now: datetime) -> _Lifetime:
+    requested = _requested_expiry(wanted.get("notAfter"), now)
+    if requested is None or not _takes_lifetime(config, facts):
+        return _Lifetime()
+    longest = now + timedelta(days=min(config.max_days or MAX_LIFETIME_DAYS, MAX_LIFETIME_DAYS))
+    return _Lifetime(
+        days=max(1, round((requested - now) / timedelta(days=1))),
+        not_after=milliseconds(requested),
+        granted_not_after=milliseconds(min(requested, longest)),
+    )
 
 
 def _text(record: Mapping[str, Any], name: str) -> str:

@@ -12,6 +12,7 @@ from acme_manager.acme_server.problems import Refusal
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import csr_content
 from acme_manager.domain.names import Identifier, parse_identifier
+from acme_manager.domain.planning import life_of
 from acme_manager.domain.times import milliseconds
 
 READY_FOR = timedelta(days=1)  # until its client finalizes it
@@ -58,6 +59,8 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     certificate: str  # the key of the certificate that it creates or renews
     profile: str = ""
     days: int = 0  # the lifetime that the client asks for, if the CA lets it
+    not_after: int = 0  # the exact expiry that the client asks for, which `days` approximates
+    granted_not_after: int = 0  # that expiry within the issuer's `max_days`; once issued, the certificate's own
     replaces: str = ""  # as the client sent it (RFC 9773 section 5)
     client: str = ""  # the program that ordered it, with its version
     created_at: int
@@ -105,6 +108,8 @@ def order_of(certificate: Certificate, now: datetime) -> AcmeOrder:
         certificate=certificate.id.key,
         profile=certificate.profile,
         days=certificate.days,
+        not_after=certificate.acme_not_after,
+        granted_not_after=expiry_of(certificate) if certificate.acme_not_after else 0,
         client=certificate.acme_client,
         created_at=at,
         finalized_at=at,
@@ -112,6 +117,12 @@ def order_of(certificate: Certificate, now: datetime) -> AcmeOrder:
         content=content_of(certificate.csr),
         serial=certificate.serial,
     )
+
+
+def expiry_of(certificate: Certificate) -> int:
+    """Return when a certificate expires, in Unix milliseconds; 0 if it has not been issued."""
+    life = life_of(certificate)
+    return milliseconds(life.end) if life else 0
 
 
 def content_of(csr: str) -> str:

@@ -14,7 +14,7 @@ import trio
 from quart import Blueprint, Response, abort, current_app
 
 from acme_manager.acme_server.jws import open_envelope
-from acme_manager.acme_server.lineage import serial_in
+from acme_manager.acme_server.lineage import authority_in, has_id, serial_in
 from acme_manager.acme_server.middleware import (
     LEADERLESS,
     Signed,
@@ -102,22 +102,22 @@ async def renewal_info(certificate_id: str) -> Response:
     state, now = server().serials.state, services().clock.now()
     state.require_loaded()
     serial, found = serial_in(certificate_id), None
-    record = await server().serials.find(certificate_id)
-    if services().certificates.was_revoked(serial):
+    record = await server().serials.find_exactly(certificate_id)
+    if services().certificates.was_revoked_under(authority_in(certificate_id), serial):
         found = renewal_at_once(now)
     elif record is not None:
         certificate = with_serial(record, serial)  # as it is installed, whatever has been ordered since
         plan, known = services().plans.plan(certificate, now), state.renewal(certificate)
         found = info_of(plan, known, state.demands_on(certificate), now)
     elif serial:
-        return await serve_on_leader(partial(_info_of_deleted, serial))
+        return await serve_on_leader(partial(_info_of_deleted, certificate_id))
     return _renewal_info(found)
 
 
-async def _info_of_deleted(serial: str) -> Response:
+async def _info_of_deleted(certificate_id: str) -> Response:
     """Answer for a certificate that has no record: the leader knows which ones were deleted, and are still valid."""
-    now, copies = services().clock.now(), await services().removal.revocations.find(serial, ())
-    stored = next((one.stored for one in copies if one.stored is not None), None)
+    now, copies = services().clock.now(), await services().removal.revocations.find(serial_in(certificate_id), ())
+    stored = next((copy.stored for copy in copies if copy.stored and has_id(copy.stored.cert, certificate_id)), None)
     if stored is None:
         return _renewal_info(None)
     return _renewal_info(info_of(services().plans.plan(stored.certificate, now), NOTHING_KNOWN, UNTOUCHED, now))
@@ -456,6 +456,8 @@ def order_record(server: AcmeServer, one: AcmeOrder) -> Mapping[str, Any]:
         "finalize": server.url("order", one.id, "finalize"),
     }
     record |= {name: value for name, value in (("profile", one.profile), ("replaces", one.replaces)) if value}
+    if one.granted_not_after:
+        record["notAfter"] = _instant(one.granted_not_after)
     if one.status is OrderStatus.VALID:
         record["certificate"] = server.url("order", one.id, "certificate")
     if one.error is not None:

@@ -34,6 +34,7 @@ from acme_manager.domain.certificate import (
     stored_to_json,
 )
 from acme_manager.domain.go_json import extend
+from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.domain.request import Finding, Reason, RenewParams, parse_reason
 from acme_manager.domain.token import Scope, Token
@@ -50,7 +51,8 @@ class CertificateAnswer(Certificate, frozen=True, kw_only=True):
 
     Fields with a zero value are omitted, except `cert`, `ca_issuer` and `url`. `private_key` is included if the server
     generated the key and the token has the scope `read`. After an update, `still_valid` tells of earlier versions that
-    are still valid at their CA, and how to revoke them.
+    are still valid at their CA, and how to revoke them. `lifetime_notice` says so if the certificate expires earlier
+    than `days` has requested.
     """
 
     cert: str
@@ -58,6 +60,7 @@ class CertificateAnswer(Certificate, frozen=True, kw_only=True):
     url: str
     private_key: str = ""
     still_valid: str = ""
+    lifetime_notice: str = ""
 
 
 class FindingAnswer(Finding, frozen=True, kw_only=True, omit_defaults=True):
@@ -399,7 +402,8 @@ def _note_names(issuer: str, domain: str, name: str, *, whole: bool = False) -> 
 def _certificate(stored: StoredCertificate, caller: Token, status: int, still_valid: str = "") -> Response:
     if not Scope.READ.given_by(caller.scope):
         stored = attrs.evolve(stored, private_key="")
-    response = answer(stored_to_json(stored) | ({"still_valid": still_valid} if still_valid else {}), status)
+    notices = {"still_valid": still_valid, "lifetime_notice": shortened_lifetime(stored.certificate)}
+    response = answer(stored_to_json(stored) | {name: text for name, text in notices.items() if text}, status)
     response.set_etag(stored.certificate.version)
     return response
 

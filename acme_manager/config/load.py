@@ -319,6 +319,9 @@ def _check_issuer(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iter
     if raw.get("dns_challenge") and raw.get("http_challenge"):
         yield (), f"invalid config in '{name}' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive"
     yield from _kind_of_ca(raw)
+    default_days, max_days = str(raw.get("default_days")), str(raw.get("max_days"))
+    if default_days.isdecimal() and max_days.isdecimal() and int(default_days) > int(max_days) > 0:
+        yield ("default_days",), f"must not exceed 'max_days' ({max_days})"
     store = raw.get("http_challenge")
     if isinstance(store, str) and store in NEEDED and not raw.get("http_challenge_config"):
         yield ("http_challenge_config",), f"is missing: '{store}' needs '{NEEDED[store]}' (http-01 in the manual)"

@@ -227,6 +227,8 @@ class IssuerConfig:
     ca_bundle: CertificateFile = None  # PEM; trusted for this CA beside the system's roots
     max_orders: Count = 0  # most orders in progress at once; 0: what the CA takes (`FEW_ORDERS`, or more)
     preferred_chain: str = ""  # common name of the issuer at the top of the preferred chain
+    default_days: Count = 0  # lifetime if a request sets none; 0: `max_days`, or else the CA's own default
+    max_days: Count = 0  # longer requests are shortened to this lifetime; 0: only the CA's own limit applies
     fallback: tuple[str, ...] = ()  # issuers that take over while this one can't issue, in order of preference
     limits: Limits = attrs.field(  # the CA's rate limits, which we don't exceed
         default=attrs.Factory(lambda self: preset_for(urlsplit(self.ca_dir_url).hostname or ""), takes_self=True)

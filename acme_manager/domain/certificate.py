@@ -136,6 +136,7 @@ class Certificate(
     revoked_at: int = 0  # when it was revoked although it is still here, since others may have its private key
     others: str = ""  # what else exists because of it: `serial:issued:expires[:replaced],…`, see issued.py
     leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty in records of earlier releases
+    acme_not_after: int = 0  # the expiry that its ACME client has requested, which `days` approximates; 0: none
     reuse_key: bool = False  # renewals keep the key that the server generated
 
     def __hash__(self) -> int:

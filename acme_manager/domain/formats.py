@@ -45,6 +45,8 @@ ever.
 | 17 | operations can require a new key for any reason (`new_key`); older leaders would renew with the same key |
 | 17 | CRLs of private CAs can have additional entries, and roots can be retired; older nodes would serve neither |
 | 17 | certificates can keep their key at renewals (`reuse_key`); older leaders would drop that, and replace the key |
+| 17 | no leader lets a CSR add identities: a scan for such certificates that finds none need not be repeated |
+| 17 | certificates have the exact expiry that an ACME client has requested; older nodes take it for a foreign field |
 """
 
 from __future__ import annotations
@@ -72,6 +74,8 @@ KEY_REPLACEMENTS = 17
 CRL_ADDITIONS = 17
 RETIRED_ROOTS = 17
 KEY_REUSE = 17
+VALIDATED_IDENTITIES = 17
+EXACT_EXPIRY = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"

@@ -33,7 +33,9 @@ from acme_manager.errors import Conflict, InvalidRequest
 SPREAD = timedelta(days=7)
 """How long a new intermediate waits until it signs: by then, hosts know it, and its list of revoked certificates."""
 _ROOT, _INTERMEDIATE = timedelta(days=7300), timedelta(days=1095)
-_LEFT = timedelta(days=365)  # of an intermediate when the next one is made: longer than any certificate of it lives
+MAX_LEAF_DAYS = 365
+# What is left of an intermediate when the next one is made: it outlives the last certificate that it signs.
+_LEFT = timedelta(days=MAX_LEAF_DAYS + 1) + SPREAD
 _EARLIER = timedelta(hours=1)  # for clocks that are behind
 _AUTHORITY = re.compile(
     r"(?:-----BEGIN (?:EC |RSA )?PRIVATE KEY-----.*?-----END (?:EC |RSA )?PRIVATE KEY-----\s+)?"

@@ -200,6 +200,7 @@ def _on_a_weekday(at: datetime, start: datetime, end: datetime) -> datetime:
 _PAUSE = timedelta(hours=6)  # minimum between two renewals of a certificate that nobody asks for
 _SHORTEST_PAUSE = timedelta(seconds=5)  # the same, however little life is left: CAs cut it at their own expiry
 _YEARS = range(1971, 9000)  # Go's unset time is in year 1, and 9999 means no expiry (RFC 5280 4.1.2.5)
+MAX_LIFETIME_DAYS = 36500  # longer requests count as this, since dates and CAs overflow
 _USUAL_LIFE = 90 * _DAY  # assumed for records without `days`
 
 
@@ -262,7 +263,7 @@ def life_of(certificate: Certificate) -> Life | None:
     """Return the lifetime according to the record; None if it has no readable and plausible expiry date."""
     try:
         end = parse_time(certificate.expires)
-        start = end - (certificate.days * _DAY or _USUAL_LIFE)
+        start = end - (min(certificate.days, MAX_LIFETIME_DAYS) * _DAY or _USUAL_LIFE)
         changed = from_milliseconds(certificate.updated_at) if certificate.updated_at else start
         issued = from_milliseconds(certificate.issued_at) if certificate.issued_at else min(start, changed)
     except (ValueError, OverflowError, OSError):  # raised for years that datetime does not support

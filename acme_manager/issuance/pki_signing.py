@@ -17,6 +17,7 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.house_ca import is_root
 from acme_manager.domain.keys import asks_for_client_auth, read_csr
+from acme_manager.domain.planning import MAX_LIFETIME_DAYS
 from acme_manager.domain.validation import check_csr_for_private_ca, validate_certificate
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault
 from acme_manager.issuance.pki_engine import Engine
@@ -122,6 +123,7 @@ class PkiSigner:
         """Return the parameter for the lifetime. Vault limits `ttl` to the role's maximum, but not `not_after`."""
         if request.not_after is not None:
             seconds = math.ceil((request.not_after - self._clock.now()).total_seconds())
+            seconds = min(seconds, 86400 * (self._config.max_days or MAX_LIFETIME_DAYS))
             return {"ttl": f"{max(seconds, MIN_LIFETIME_SECONDS)}s"}
         return {"ttl": f"{24 * request.days}h"} if request.days else {}
 

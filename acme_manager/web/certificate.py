@@ -21,6 +21,7 @@ from acme_manager.domain.certificate import FURTHER, Certificate, CertificateId,
 from acme_manager.domain.chain import Link, Parts, file_name, pkcs12_of
 from acme_manager.domain.condition import STALE, Tone, attempt_from_json
 from acme_manager.domain.judging import failed_request
+from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.times import milliseconds, span
 from acme_manager.domain.titles import of_certificate, title_of
 from acme_manager.domain.token import Scope
@@ -137,6 +138,7 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         id=known.id,
         condition=entry.condition,
         life=TimelineBar(title_of(known), entry.timeline) if entry.timeline is not None else None,
+        lifetime_notice=shortened_lifetime(known),
         renewal=renewal,
         attempts=shown,
         renewal_wait=_renewal_wait(viewer, known),

@@ -468,18 +468,22 @@ class ClientOrders:
         order: str,
         client: str = "",
         replaces: str = "",
+        not_after: int = 0,
     ) -> StoredCertificate:
         """Issue a certificate for an order of an ACME client, with the client's CSR: a new one, or the next one.
 
         `replaces` is the serial number of the certificate whose place it takes, if the client says so.
+        `not_after` is the expiry that the client has requested, in Unix milliseconds.
         However often it is called for an order, one certificate comes from the CA. If an earlier order for the same
         names is under way, it is joined, and the CA gets the latest CSR: the result may have the key of another call.
         Raises what Certificates.request raises, but not CertificateExists.
         """
         await read_names(params)
-        asked = {"acme_account": account, "acme_order": order, "acme_client": client}
+        asked: dict[str, Any] = {"acme_account": account, "acme_order": order, "acme_client": client}
         if self.issuing.base.ring.format() >= formats.REVOCATIONS:
             asked["acme_replaces"] = replaces
+        if self.issuing.base.ring.format() >= formats.EXACT_EXPIRY:
+            asked["acme_not_after"] = not_after
         return await self.certificates.run(_named(caller, params), partial(self._work, caller, params, asked))
 
     def check_limits(self, caller: Token, wanted: Certificate, *, fetched: bool) -> None:

@@ -11,6 +11,7 @@ from acme_manager.services.audit.log import Audit
 from acme_manager.services.base import Base
 from acme_manager.services.certificates.actions import Certificates, ClientOrders
 from acme_manager.services.certificates.choices import RequestChoices
+from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.pasted_keys import PastedKeys
 from acme_manager.services.certificates.removal import Removal
 from acme_manager.services.certificates.revocation import Revocations, Revoker, Unrevoked
@@ -60,6 +61,7 @@ def make_certificates(
     leading.every(_SOON, "shared names", shared_names.run_once)
     leading.every(_INTERVAL, "pasted keys", pasted_keys.run_once, pasted_keys.bell)
     leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, context.solvers.left_more)
+    schedule_identity_scan(base, orders.revocations)
     removal = Removal(base=base, certificates=certificates, issuing=issuing)
     leading.every(_INTERVAL, "deletions", removal.finish_deletions)
     leading.every(_INTERVAL, "cut-off revocations", removal.finish_revocations)

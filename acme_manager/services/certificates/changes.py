@@ -45,7 +45,9 @@ def comparable(wanted: Certificate) -> Certificate:
     An ACME client may also have another key: the CA gets the latest CSR.
     """
     content = "" if wanted.acme_account else csr_content(wanted.csr)
-    return replace(wanted, quoted_csr=quoted(content), acme_order="", acme_client="", acme_replaces="")
+    return replace(
+        wanted, quoted_csr=quoted(content), acme_order="", acme_client="", acme_replaces="", acme_not_after=0
+    )
 
 
 def only_edited(before: Certificate, wanted: Certificate) -> bool:

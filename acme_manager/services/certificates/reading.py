@@ -85,6 +85,11 @@ class ReadableCertificates:
         """Return whether a certificate that would still be valid was revoked here, whatever became of its record."""
         return self._revocations.versions.revoked.has(serial, self._revocations.revoker.base.issuers.names())
 
+    def was_revoked_under(self, authority: str, serial: str) -> bool:
+        """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
+        revoked, names = self._revocations.versions.revoked, self._revocations.revoker.base.issuers.names()
+        return revoked.has(serial, [name for name in names if revoked.may_be_signed_by(serial, name, authority)])
+
     def check_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR that older nodes can't read, or whose key others know.
 

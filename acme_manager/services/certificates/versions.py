@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import CertificateId, StoredCertificate, foreign_fields, stored_from_json
 from acme_manager.domain.issued import others_in
-from acme_manager.domain.keys import describe, parse_csr, read_csr, spki
+from acme_manager.domain.keys import certificate_id, describe, parse_csr, read_csr, spki
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports import Clock, SharedMap, VersionInfo
@@ -31,6 +31,7 @@ _log = structlog.get_logger(__name__)
 _AT_ONCE = 4
 _REVOKED = "revoked/"  # followed by a serial number and its issuer: when that certificate expires, in Unix milliseconds
 _OF_CLIENTS = "revoked-client/"  # likewise, if an ACME client has it
+_AUTHORITY = "revoked-authority/"  # likewise: its authority key identifier, until all nodes have stopped
 _LEAKED = "leaked/"  # followed by the hash of a key that others know: until when it is remembered
 _RETIRED = "retired/"  # likewise, for the key of a certificate that was revoked while in use, for any reason
 _RETIRED_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
@@ -60,6 +61,13 @@ class RevokedSerials:
         facts, prefix = describe(stored.cert), _OF_CLIENTS if stored.certificate.acme_account else _REVOKED
         place = f"{prefix}{facts.serial}/{stored.certificate.actual_issuer}"
         self._shared.put(place, str(milliseconds(facts.not_after)).encode())
+        authority = certificate_id(stored.cert).partition(".")[0]
+        self._shared.put(f"{_AUTHORITY}{facts.serial}/{stored.certificate.actual_issuer}", authority.encode())
+
+    def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
+        """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""
+        known = self._shared.get(f"{_AUTHORITY}{serial}/{issuer}")
+        return not known or known == authority.encode()
 
     def check_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with a key that others know, if a certificate was revoked for that."""
@@ -93,6 +101,10 @@ class RevokedSerials:
         now = milliseconds(self._clock.passed())
         for key, until in [one for prefix in (_REVOKED, *self.KEPT) for one in self._shared.items(prefix)]:
             if int(until) <= now:
+                self._shared.remove(key)
+        for key, _ in list(self._shared.items(_AUTHORITY)):
+            place = key.removeprefix(_AUTHORITY)
+            if not any(self._shared.get(prefix + place) for prefix in (_REVOKED, _OF_CLIENTS)):
                 self._shared.remove(key)
         for key, _ in list(self._shared.items("cleanup/")):
             self._shared.remove(key)

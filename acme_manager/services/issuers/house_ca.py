@@ -79,11 +79,15 @@ class HouseCa:
         signs = signing(bundle, now, await self._ca_records.retired_roots())
         for engine in map(self._pki, sorted(wanted)):
             if self._known.get(engine.path) == (bundle, signs, config.crl_base_url, await _default_of(engine)):
-                await write_roles(engine)  # a leader of an earlier release may have replaced them
+                await self._write_roles(engine)  # a leader of an earlier release may have replaced them
                 continue
             issuer_id = await self._set_up(engine, bundle, signs, config.crl_base_url)
             self._known[engine.path] = bundle, signs, config.crl_base_url, issuer_id
         return {"certificates": len(authorities(bundle))}
+
+    async def _write_roles(self, engine: PkiEngine) -> None:
+        issuers = self._base.context.settings.issuers.values()
+        await write_roles(engine, [issuer for issuer in issuers if issuer.engine == engine.path])
 
     async def _set_up(self, engine: PkiEngine, bundle: str, signs: str, crl_base_url: str) -> str:
         with suppress(IssuanceFailed):  # it is there; otherwise the next request says what is wrong
@@ -97,7 +101,7 @@ class HouseCa:
         await set_distribution_point(engine, ids[signs], crl_base_url)
         await engine.ask("POST", "config/issuers", {"default": ids[signs]})
         await engine.ask("POST", "config/auto-tidy", _EXPIRED)
-        await write_roles(engine)
+        await self._write_roles(engine)
         await self._ca_records.announce_change()
         self._after_set_up()
         self._base.context.issuers_changed.ring()

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import structlog
 from cryptography import x509
 
+from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.crl_location import crl_url
-from acme_manager.domain.house_ca import signs_lists
+from acme_manager.domain.house_ca import MAX_LEAF_DAYS, signs_lists
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import Engine
 
 _log = structlog.get_logger(__name__)
 
+USUAL_MAX_DAYS = 90
 _COMMON = {
     # Tokens and teams limit the names, so the roles don't.
     "allow_any_name": True,
@@ -25,7 +27,6 @@ _COMMON = {
     # The engine's default adds usages that RFC 8813 and RFC 8410 forbid for EC and Ed25519 keys.
     "key_usage": ["DigitalSignature"],
     "basic_constraints_valid_for_non_ca": True,  # an X.509-SVID must have cA=false
-    "max_ttl": "2160h",
     "not_before_duration": "1h",  # as at public CAs: the clocks of some clients are behind
 }
 ROLES: Mapping[str, Mapping[str, Any]] = {
@@ -35,10 +36,12 @@ ROLES: Mapping[str, Mapping[str, Any]] = {
 }
 
 
-async def write_roles(engine: Engine) -> None:
-    """Create or replace the roles."""
+async def write_roles(engine: Engine, issuers: Collection[IssuerConfig]) -> None:
+    """Create or replace the roles. Each allows the longest lifetime that is configured for one of its issuers."""
     for name, role in ROLES.items():
-        await engine.ask("POST", f"roles/{name}", role)
+        configured = [issuer.max_days or issuer.default_days for issuer in issuers if issuer.role == name]
+        max_days = min(max([USUAL_MAX_DAYS, *configured]), MAX_LEAF_DAYS)
+        await engine.ask("POST", f"roles/{name}", {**role, "max_ttl": f"{24 * max_days}h"})
 
 
 async def set_distribution_point(engine: Engine, issuer_id: str, base_url: str) -> None:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import StoredCertificate
 from acme_manager.domain.keys import check_no_hidden_names
+from acme_manager.domain.lifetime import days_to_request
 from acme_manager.domain.order import AnswerChallenges, CaOrder, Finalize, WaitUntil, next_step
 from acme_manager.errors import (
     ChallengeFailed,
@@ -78,8 +79,11 @@ class Order:
 
     @property
     def request(self) -> OrderRequest:
-        """What that CA is asked for."""
-        return self.record.request
+        """What that CA is asked for, within the lifetimes that are configured for it."""
+        request, config = self.record.request, self.settings.issuers.get(self.issuer)
+        if config is None:
+            return request
+        return attrs.evolve(request, days=days_to_request(request.days, config.default_days, config.max_days))
 
     @property
     def until(self) -> float:

@@ -31,6 +31,7 @@ from acme_manager.domain.keys import (
     split_chain,
     usable_until,
 )
+from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.planning import life_of, renewal_date
 from acme_manager.domain.request import Reason
@@ -138,6 +139,9 @@ class Issuing:
                 reason=reason,
                 seconds=round(trio.current_time() - began, 3),
             )
+            notice = shortened_lifetime(stored.certificate)
+            if notice:
+                _log.info("lifetime shortened", key=wanted.id.key, issuer=order.issuer, notice=notice)
             if cut_short(issued.chain) is not None:
                 _log.warning(
                     "the CA's own certificate expires, and this one with it: the CA needs a new one",

@@ -34,6 +34,7 @@ from acme_manager.domain.certificate import (
 from acme_manager.domain.keys import parse_csr
 from acme_manager.domain.names import file_safe
 from acme_manager.domain.request import Reason
+from acme_manager.domain.times import from_milliseconds
 from acme_manager.errors import RecordTooLarge, StorageDenied
 from acme_manager.files import replace_text
 from acme_manager.ports import OrderRequest, PlacedOrder, Storage, Trace
@@ -69,6 +70,7 @@ class OrderRecord:
             identifiers=self.certificate.identifiers,
             csr=self.csr,
             days=ordered.days,
+            not_after=from_milliseconds(ordered.acme_not_after) if ordered.acme_not_after else None,
             profile=ordered.profile,
             replaces=self.replaces,
         )

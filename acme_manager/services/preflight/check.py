@@ -149,7 +149,7 @@ class Preflight:
             ("issuer", partial(look_at_issuer, issuer)),
             ("profile", partial(look_at_profile, question, issuer)),
             ("key", partial(look_at_csr, question, issuer)),
-            ("lifetime", partial(look_at_lifetime, question, issuer, self.base.context.settings.common)),
+            ("lifetime", partial(look_at_lifetime, question, issuer, self.base.context.settings)),
             ("challenge", partial(self._look_at_challenge, question, issuer)),
             (PERSIST_TYPE, partial(look_at_persist, question, issuer, self.base.issuers, self.dns, self.base.clock)),
             ("name servers", partial(look_at_servers, question, self.dns.lookup)),

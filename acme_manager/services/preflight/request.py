@@ -14,6 +14,7 @@ from acme_manager.domain.causes import PRIVATE_CA
 from acme_manager.domain.certificate import Certificate, CertificateParams
 from acme_manager.domain.keys import asks_for_client_auth, check_no_hidden_names, parse_csr
 from acme_manager.domain.labels import check_labels
+from acme_manager.domain.lifetime import days_to_request
 from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier, registered_domain
@@ -28,6 +29,7 @@ from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates.checks import check_days, check_key, check_name
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import Issuers
+from acme_manager.services.settings import Settings
 
 _MOST_NEW = 5  # domains to look for similar ones to
 
@@ -227,13 +229,17 @@ async def look_at_csr(question: Question, issuer: AskedIssuer) -> list[Finding]:
     return found
 
 
-async def look_at_lifetime(question: Question, issuer: AskedIssuer, common: Common) -> list[Finding]:
+async def look_at_lifetime(question: Question, issuer: AskedIssuer, settings: Settings) -> list[Finding]:
     """Check that the number of days is valid, and whether the CA lets clients choose the lifetime."""
-    found = complaints("lifetime", check_days, question.params, common)
-    days = question.params.days
+    found = complaints("lifetime", check_days, question.params, settings.common)
+    requested, config = question.params.days, settings.issuers.get(question.params.issuer)
+    days = days_to_request(requested, config.default_days, config.max_days) if config else requested
     if found or not days:
         return found or [Finding(check="lifetime", ok=True, detail="the CA chooses the lifetime")]
     if known_ca((await issuer.facts()).caa_identities).takes_lifetime is False:
         remedy = "leave out 'days', and an agent's 'cert_days': at this CA, the profile determines the lifetime"
         return [Finding(check="lifetime", ok=False, detail="the CA refuses orders that set a lifetime", remedy=remedy)]
+    if days < requested:
+        detail = f"the lifetime will be shortened to the issuer's maximum of {days} days"
+        return [Finding(check="lifetime", ok=None, detail=detail, remedy=f"set 'days' to {days} or less")]
     return [Finding(check="lifetime", ok=None, detail=f"whether the CA grants {days} days is only known once ordered")]

@@ -29,6 +29,7 @@ from acme_manager.services.base import Base
 from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.hosts import CatalogueServices, Host, Hosts
 from acme_manager.services.catalogue.views import CatalogueEntry, Overview
+from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.certificates.shared_names import SharedNames
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.health import HealthServices
@@ -55,7 +56,7 @@ _NAMED = 10  # certificates to name for each cause
 _CAUSES = 5  # to tell of in one message
 _TRIES = 3  # failures in a row before a cause that may pass needs somebody; that takes two hours
 _PASSING = frozenset({"leader", "storage"})  # the leader can't see these: services/notifications/teller.py
-_COVERED = frozenset({"ca_unavailable", "account"})  # causes that are problems of their issuer
+_COVERED = frozenset({"ca_unavailable", "private_ca", "account"})  # causes that are problems of their issuer
 _RENEWAL = frozenset({Code.EXPIRED, Code.FAILING, Code.LATE, Code.WAITING})
 _OWN = frozenset({Code.REQUEST_FAILED, Code.HELD})  # whoever did that knows
 
@@ -282,6 +283,7 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         plain=activity.plain,
         node_watch=activity.node_watch,
         moved_windows=moved_windows(base.ring),
+        identity_reports=IdentityReports(base.ring),
     )
     forecasts = Forecasts(
         around=surroundings,

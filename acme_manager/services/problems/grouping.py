@@ -27,7 +27,17 @@ from acme_manager.services.sightings.sightings import News
 
 # Causes that have nothing to do with the certificate itself.
 _ELSEWHERE = frozenset(
-    {"rate_limit", "ca_unavailable", "timeout", "credentials", "account", "storage", "cluster", "internal"}
+    {
+        "rate_limit",
+        "ca_unavailable",
+        "private_ca",
+        "timeout",
+        "credentials",
+        "account",
+        "storage",
+        "cluster",
+        "internal",
+    }
 )
 # Causes that are mended once for a whole zone, whoever issues.
 _OF_ZONES = frozenset({"unknown_zone", "dns", "caa"})

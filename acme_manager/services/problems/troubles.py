@@ -23,9 +23,11 @@ from acme_manager.ports import Clock, Cluster
 from acme_manager.ring.join import parse_seed
 from acme_manager.services.activity.fetches import PlainHttp
 from acme_manager.services.backup.backup import LatestBackup
+from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.duties import WorkerRuns
 from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.limits.budgets import IssuerBudget
+from acme_manager.services.problems.identities import identity_alerts
 from acme_manager.services.readiness import Dependencies, Health, trouble_of
 from acme_manager.services.renewal.ari import MovedWindows
 from acme_manager.services.settings import Settings
@@ -54,6 +56,7 @@ class Surroundings:
     plain: PlainHttp
     node_watch: NodeWatch
     moved_windows: Entries[MovedWindows]
+    identity_reports: IdentityReports
 
 
 def troubles(around: Surroundings, budgets: Mapping[str, IssuerBudget], *, all: bool, admin: bool) -> list[Trouble]:
@@ -63,7 +66,7 @@ def troubles(around: Surroundings, budgets: Mapping[str, IssuerBudget], *, all: 
         found += [*_restored(around), *_members(around), *_dependencies(around)]
         found += [*_workers(around), *_budgets(budgets), *_backup(around), *_windows(around)]
     if admin:
-        found += [*_from_before(around)]
+        found += [*identity_alerts(around.identity_reports.latest()), *_from_before(around)]
         found += [*_configuration(around), *_plain_http(around), *_callers(around), *_logs(around)]
     return sorted(found, key=lambda one: one.tone.rank)
 

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.keys import KeyType, make_key
+from acme_manager.domain.keys import KeyType, certificate_id, make_key
 from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
@@ -24,7 +24,7 @@ def inventory(house: House) -> list[tuple[str, str]]:
 
 
 async def window_ends(house: House, chain: str) -> datetime:
-    answer = await house.http.get(f"/acme/renewal-info/{name_of(chain)}")
+    answer = await house.http.get(f"/acme/renewal-info/{certificate_id(chain)}")
     assert answer.status_code == 200, await answer.get_json()
     return datetime.fromisoformat((await answer.get_json())["suggestedWindow"]["end"])
 

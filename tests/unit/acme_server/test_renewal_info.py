@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.acme_server.lineage import serial_in
 from acme_manager.domain.encoded import b64
-from acme_manager.domain.keys import certificate_id
+from acme_manager.domain.keys import KeyType, certificate_id, make_key
 from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from tests.fakes.ca import MemoryCa
@@ -94,3 +94,20 @@ async def test_an_unknown_certificate_has_none() -> None:
     async with open_house() as house:
         assert (await house.http.get("/acme/renewal-info/AAAA.AAAA")).status_code == 404
         assert (await house.http.get("/acme/renewal-info/nonsense")).status_code == 404
+
+
+@pytest.mark.parametrize("state", ["current", "replaced", "deleted", "revoked"])
+async def test_known_serial_number_of_another_ca_gets_no_renewal_information(state):
+    async with open_house() as house:
+        client = await house.registered()
+        _, chain = await client.certificate("www.example.com")
+        (record,) = house.world.state.certificates.records()
+        if state == "replaced":
+            house.world.ca._key = make_key(KeyType.EC256)  # the CA has rotated its intermediate
+            await client.certificate("www.example.com")
+        elif state != "current":
+            await house.world.removal.delete(record.id, revoke=state == "revoked")
+
+        serial = certificate_id(chain).partition(".")[2]
+        assert (await house.http.get(f"/acme/renewal-info/AAAAAAAAAAAAAAAAAAAAAAAAAAA.{serial}")).status_code == 404
+        assert (await window(house, chain))[0] == 200

@@ -22,7 +22,7 @@ from acme_manager.acme_server.jws import decoded
 from acme_manager.domain.certificate import Access, CertificateId
 from acme_manager.domain.condition import Code
 from acme_manager.domain.encoded import b64
-from acme_manager.domain.keys import KeyType, der_integer, make_key
+from acme_manager.domain.keys import KeyType, certificate_id, der_integer, make_key
 from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.token import Scope
@@ -109,7 +109,7 @@ async def test_once_a_host_has_revoked_its_certificate_that_of_another_host_is_t
         assert await revoke(client, there, reason=5) == (200, "")
         (left,) = await listed(house, headers)
         assert int(left["serial"], 16) == leaf(here).serial_number
-        assert (await house.http.get(f"/acme/renewal-info/{name_of(here)}")).status_code == 200
+        assert (await house.http.get(f"/acme/renewal-info/{certificate_id(here)}")).status_code == 200
         assert await revoke(client, here, reason=5) == (200, "")
         assert await listed(house, headers) == []
 

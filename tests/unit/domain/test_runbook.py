@@ -55,6 +55,7 @@ def test_every_row_is_tried_or_says_why_not() -> None:
     files = ("unit/web/test_troubles.py", "integration/test_troubles.py", "unit/web/test_home.py")
     files += ("unit/services/problems/test_host_problems.py", "unit/services/problems/test_crl_expiry.py")
     files += ("unit/services/dane/test_tlsa_monitor.py",)
+    files += ("integration/issuance/test_identity_scan.py",)
     tried = set(re.findall(r'"([^"\n]+)"', "".join((ROOT / "tests" / file).read_text() for file in files)))
     tried |= {f"{one.partition(' ')[0]} …" for one in tried}
     excused = {

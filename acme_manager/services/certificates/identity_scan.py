@@ -1,0 +1,219 @@
+"""Finds stored certificates of private CAs that certify more than their record says.
+
+Earlier releases let a CSR add identities (see the Security section of CHANGELOG.md). The leader reads each candidate
+once, one after the other, and publishes a short report. A report without findings is final once no node of such a
+release is left, so later leaders read nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterator
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime
+
+import attrs
+import msgspec
+import structlog
+import trio
+from cryptography import x509
+
+from acme_manager.domain import formats
+from acme_manager.domain.certificate import (
+    Certificate,
+    CertificateId,
+    StoredCertificate,
+    stored_from_json,
+    stored_to_json,
+)
+from acme_manager.domain.house_ca import REVOKED
+from acme_manager.domain.keys import UNREADABLE_X509, describe
+from acme_manager.domain.request import listed
+from acme_manager.domain.validation import unrequested_identities
+from acme_manager.errors import AcmeManagerError, InvalidRequest
+from acme_manager.ports import SharedMap
+from acme_manager.services.base import Base
+from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.duties import Figures, within
+from acme_manager.services.shared import Entries
+from acme_manager.storage import keys
+from acme_manager.structure import Gently
+
+_log = structlog.get_logger(__name__)
+
+MAX_LISTED_FINDINGS = 20  # in the report; the log has all
+SCAN_INTERVAL_SECONDS = 60.0
+CRL_TIMEOUT_SECONDS = 30.0
+_PREFIX = "identity-scan/"
+_REPORT = "report"
+
+
+class IdentityFinding(msgspec.Struct, frozen=True, kw_only=True):
+    """A valid certificate with identities beyond its record. `key` is that of the record."""
+
+    key: str
+    issuer: str
+    serial: str
+    identities: str
+    expires: datetime
+
+
+class IdentityReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of the scan. `clean_issuers` need no further scan."""
+
+    total: int = 0
+    findings: tuple[IdentityFinding, ...] = ()
+    clean_issuers: frozenset[str] = frozenset()
+
+
+class IdentityReports:
+    """The latest report, which every node can read and only the leader writes."""
+
+    def __init__(self, shared: SharedMap) -> None:
+        self._entries = Entries(shared, _PREFIX, IdentityReport)
+
+    def latest(self) -> IdentityReport:
+        """Return the latest report; an empty one before the first scan has ended."""
+        return self._entries.get(_REPORT) or IdentityReport()
+
+    def publish(self, report: IdentityReport) -> None:
+        """Replace the report if it differs. Raises NotLeader, NoQuorum."""
+        if report != self.latest():
+            self._entries.put(_REPORT, report)
+
+
+@attrs.define(kw_only=True)
+class _Progress:
+    """What is left to read in one scan, so that it continues after a storage outage."""
+
+    issuers: frozenset[str]
+    records: list[CertificateId]
+    copies: list[str]  # storage paths of valid certificates whose record was deleted
+    findings: dict[tuple[str, str], IdentityFinding] = attrs.field(factory=dict)  # by issuer and serial number
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class IdentityScan:
+    """Scans the certificates, and drops each finding once its certificate is revoked or expired. Runs on the leader."""
+
+    base: Base
+    revocations: Revocations
+    _progress: _Progress | None = attrs.field(default=None, init=False)
+
+    @asynccontextmanager
+    async def term(self) -> AsyncIterator[None]:
+        """Forget the progress when the block ends: the next leader may be of an earlier release."""
+        try:
+            yield
+        finally:
+            self._progress = None
+
+    async def run_once(self) -> Figures:
+        """Finish the scan and update the report. Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum."""
+        reports = IdentityReports(self.base.ring)
+        issuers = frozenset(filter(self.base.issuers.is_private_ca, self.base.issuers.names()))
+        clean_issuers = reports.latest().clean_issuers
+        if issuers <= clean_issuers:
+            reports.publish(IdentityReport(clean_issuers=clean_issuers))
+            return {}
+        if self._progress is None or self._progress.issuers != issuers:
+            self._progress = await self._plan(issuers)
+        progress = self._progress
+        await self._scan(progress)
+        await self._drop_settled(progress)
+        if not progress.findings and self.base.ring.format() >= formats.VALIDATED_IDENTITIES:
+            clean_issuers |= issuers
+        first = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
+        reports.publish(IdentityReport(total=len(progress.findings), findings=first, clean_issuers=clean_issuers))
+        return {"findings": len(progress.findings)}
+
+    async def _plan(self, issuers: frozenset[str]) -> _Progress:
+        """List what to read. Only storage says which CA has issued the earlier versions (`others`) of a record."""
+        self.base.state.require_loaded()
+        certificates = self.base.state.certificates.each()
+        records = [record.id async for record in certificates if record.actual_issuer in issuers or record.others]
+        copies = await self.base.storage.list(keys.UNREVOKED.at(self.base.prefix))
+        return _Progress(issuers=issuers, records=records, copies=list(copies))
+
+    async def _scan(self, progress: _Progress) -> None:
+        while progress.records:
+            self._note(progress, await self._scan_record(progress.records[-1], progress.issuers))
+            progress.records.pop()
+        copies = self.base.records(keys.UNREVOKED, stored_from_json, stored_to_json)
+        while progress.copies:
+            copy, _ = await copies.at(progress.copies[-1])
+            if copy is not None:
+                self._note(progress, list(_inspect(copy, copy.certificate, progress.issuers)))
+            progress.copies.pop()
+
+    async def _scan_record(self, id: CertificateId, issuers: frozenset[str]) -> Collection[IdentityFinding]:
+        """Inspect the valid certificates of a record. That takes one read, unless a certificate looks suspicious."""
+        newest = await self.revocations.versions.read_newest(id)
+        if not newest or newest[0].stored is None:
+            return ()
+        current = newest[0].stored.certificate
+        valid = [*newest, *self.revocations.versions.beside(newest[0], id)]
+        if not any(version.stored and any(_inspect(version.stored, current, issuers)) for version in valid):
+            return ()
+        # An earlier version may rightly have had other names: compare it with its own record, if that still exists.
+        findings = list[IdentityFinding]()
+        for version in await self.revocations.read(id):
+            if version.stored is not None and version.facts.valid:
+                record_is_gone = version.facts.destroyed and not version.copied
+                findings += _inspect(version.stored, current if record_is_gone else version.stored.certificate, issuers)
+        return findings
+
+    def _note(self, progress: _Progress, findings: Collection[IdentityFinding]) -> None:
+        for finding in findings:
+            if (finding.issuer, finding.serial) not in progress.findings:
+                progress.findings[finding.issuer, finding.serial] = finding
+                _log.warning(
+                    "certificate has unrequested identities", told="identities", **msgspec.to_builtins(finding)
+                )
+
+    async def _drop_settled(self, progress: _Progress) -> None:
+        """Drop the findings whose certificates have expired or were revoked, here or directly at the CA."""
+        in_crl = {name: await self._serials_in_crl(name) for name in {issuer for issuer, _ in progress.findings}}
+        passed, revoked = self.base.clock.passed(), self.revocations.versions.revoked
+        async for (issuer, serial), finding in Gently(list(progress.findings.items())):
+            if finding.expires <= passed or serial in in_crl[issuer] or revoked.has(serial, [issuer]):
+                del progress.findings[issuer, serial]
+
+    async def _serials_in_crl(self, issuer: str) -> Collection[str]:
+        """Return the serial numbers in an issuer's CRLs; none if it does not answer."""
+        with trio.move_on_after(CRL_TIMEOUT_SECONDS), suppress(AcmeManagerError, ValueError):
+            trust = await self.base.issuers.get(issuer).trust()
+            if trust is not None:
+                return await trio.to_thread.run_sync(_serials_in, trust.revoked)
+        return ()
+
+
+def _serials_in(crls: str) -> set[str]:
+    parsed = (x509.load_pem_x509_crl(pem.encode()) for pem in REVOKED.findall(crls))
+    return {f"{entry.serial_number:x}" for crl in parsed for entry in crl}
+
+
+def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[str]) -> Iterator[IdentityFinding]:
+    """Yield a finding if one of these issuers has certified more than the names of `record`."""
+    issuer = stored.certificate.actual_issuer
+    if issuer not in issuers:
+        return
+    try:
+        identities = unrequested_identities(stored.cert, record.identifiers)
+        if identities:
+            facts = describe(stored.cert)
+            yield IdentityFinding(
+                key=record.key,
+                issuer=issuer,
+                serial=facts.serial,
+                identities=listed(identities),
+                expires=facts.not_after,
+            )
+    except (*UNREADABLE_X509, InvalidRequest) as error:  # edited by hand
+        _log.info("identities of a certificate not checked", key=record.key, error=str(error))
+
+
+def schedule_identity_scan(base: Base, revocations: Revocations) -> None:
+    """Have the leader scan, and keep the report when the whole cluster restarts."""
+    scan, leading = IdentityScan(base=base, revocations=revocations), base.duties.leading
+    base.duties.kept.append(_PREFIX)
+    leading.run(within(scan.term, leading.worker(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)))

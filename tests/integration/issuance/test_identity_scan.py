@@ -1,0 +1,108 @@
+"""Certificates that an earlier release has issued with unrequested identities raise an alert until they are revoked."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.domain import formats
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.runbook import entry_of
+from acme_manager.errors import StorageUnavailable
+from acme_manager.services.certificates import identity_scan
+from acme_manager.services.certificates.identity_scan import IdentityScan
+from tests.fakes import unusual_csr as csrs
+from tests.integration.issuance.pki_site import open_pki_site
+from tests.integration.issuance.test_csr_identities import without_csr_checks
+from tests.integration.site import case
+from tests.unit.web.browser import administrator, owner
+
+
+@contextmanager
+def as_earlier_release():
+    with without_csr_checks(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr("acme_manager.issuance.pki_signing.validate_certificate", lambda *_, **__: ())
+        yield
+
+
+def request_for(name, *, hidden=""):
+    subject = [csrs.rdn((csrs.CN, text)) for text in (name, hidden) if text]
+    csr = csrs.build_csr(subject, [csrs.extension_request(csrs.san(name))])
+    return {"issuer": "private", "domain": name, "csr": csrs.as_parameter(csr)}
+
+
+async def alerts(browser):
+    """Return the texts of these alerts on the home page, by their titles."""
+    troubles = (await browser.json()).json["troubles"]
+    return {alert["title"]: alert["detail"] for alert in troubles if alert["key"].startswith("identities")}
+
+
+async def issue_some(site, headers):
+    """Fill storage, and return the certificates with a hidden name by their domain."""
+    wrong = {}
+    with as_earlier_release():
+        for name in ("current", "earlier", "deleted"):
+            _, wrong[name] = await site.call("POST", "", headers, **request_for(name, hidden=f"admin-{name}"))
+    assert (await site.call("PUT", "", headers, **request_for("earlier")))[0] == 200
+    assert (await site.call("DELETE", "/private/deleted", headers))[0] == 204
+    # Its earlier version rightly has a name that the record no longer has.
+    assert (await site.call("POST", "", headers, issuer="private", domain="edited", san="removed"))[0] == 201
+    assert (await site.call("PUT", "", headers, issuer="private", domain="edited"))[0] == 200
+    return wrong
+
+
+async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, monkeypatch):
+    async with open_pki_site(tmp_path) as site:
+        world, admin = site.house.world, await administrator(site.api)
+        revocations = world.removal.revocations
+        wrong = await issue_some(site, site.api.token())
+        scan = IdentityScan(base=world.base, revocations=revocations)
+
+        with case("a scan continues after a storage outage"):
+            read, reads = world.storage.get, []
+
+            async def failing_once(key, version=None):
+                reads.append(key)
+                if len(reads) == 2:
+                    raise StorageUnavailable("sealed")
+                return await read(key, version)
+
+            monkeypatch.setattr(world.storage, "get", failing_once)
+            with pytest.raises(StorageUnavailable):
+                await scan.run_once()
+            with capture_logs() as logs:
+                assert await scan.run_once() == {"findings": 3}
+            assert {line["serial"] for line in logs if "serial" in line} == {it["serial"] for it in wrong.values()}
+
+        shown = await alerts(admin)
+        assert len(shown) == 3
+        for name, issued in wrong.items():
+            detail = shown[entry_of("identities").about(f"alice/private/{name}")]
+            assert f"{issued['serial']} from the issuer private also certifies CN=admin-{name}, DNS:admin" in detail
+            assert entry_of("identities").advice in detail
+        assert await alerts(await owner(site.api)) == {}
+
+        with case("the report is limited, and says how many it leaves out"), monkeypatch.context() as patch:
+            patch.setattr(identity_scan, "MAX_LISTED_FINDINGS", 1)
+            await scan.run_once()
+            assert "Unrequested identities in 2 more certificates" in await alerts(admin)
+
+        with case("revoked here, or directly in the engine"):
+            await site.bao.api("POST", "pki/revoke", {"certificate": wrong["deleted"]["cert"]})
+            await site.bao.api("GET", "pki/crl/rotate")
+            await revocations.revoke_replaced(CertificateId("alice", "private", "earlier"), None)
+            assert await scan.run_once() == {"findings": 1}
+            await world.removal.delete(CertificateId("alice", "private", "current"), revoke=True)
+
+        with case("while a node of an earlier release may lead, each leader scans"), monkeypatch.context() as patch:
+            patch.setattr(world.cluster, "format", lambda: formats.VALIDATED_IDENTITIES - 1)
+            assert await scan.run_once() == {"findings": 0}
+            assert await alerts(admin) == {}
+            assert await IdentityScan(base=world.base, revocations=revocations).run_once() == {"findings": 0}
+
+        await scan.run_once()
+        reads.clear()
+        assert await IdentityScan(base=world.base, revocations=revocations).run_once() == {}
+        assert reads == [], "a clean result is final"
