@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from acme_manager.domain.causes import after_failure, classify
-from acme_manager.domain.certificate import StoredCertificate
+from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import same_key
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.base import Base
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.limits.rate_limits import forget_orders
 
-_SHARED_LEAKED_KEY = (
-    "an earlier certificate with the same key was revoked for key compromise. An agent generates a new key at its next "
-    "run. Without an agent, edit the certificate and send a CSR for a new key"
-)
+_ADVICE = "An agent generates a new key at its next run. Without an agent, edit the certificate and send a new CSR"
 
 
 def prevent_key_reuse(base: Base, revoked: RevokedSerials, stored: StoredCertificate, *, leaked: bool) -> None:
@@ -37,6 +34,11 @@ def prevent_key_reuse(base: Base, revoked: RevokedSerials, stored: StoredCertifi
         return
     keeps_keys = any(operation.same_key for operation in base.state.open_operations)
     if leaked and not keeps_keys and current.csr and same_key(current.csr, certificate.csr):
-        cause = classify(InvalidRequest(_SHARED_LEAKED_KEY, "csr"))
-        state = after_failure(base.state.renewal(current), current, cause, base.clock.now())
-        base.state.publish_renewal(current.key, state)
+        require_new_key(base, current, "an earlier certificate with the same key was revoked for key compromise")
+
+
+def require_new_key(base: Base, certificate: Certificate, why: str) -> None:
+    """Report in a certificate's renewal state that its host has to generate a new key. Raises OutcomeUnknown."""
+    cause = classify(InvalidRequest(f"{why}. {_ADVICE}", "csr"))
+    state = after_failure(base.state.renewal(certificate), certificate, cause, base.clock.now())
+    base.state.publish_renewal(certificate.key, state)

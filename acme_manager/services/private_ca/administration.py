@@ -23,6 +23,7 @@ from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports import Trust
 from acme_manager.services.base import Base
 from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.certificates.revoked_keys import require_new_key
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.duties import Figures
 from acme_manager.services.issuers.house_ca import HouseCa, add_root, ending_lists, house_ca
@@ -195,6 +196,8 @@ class PrivateCas:
             was_valid = await ca.revoke(certificate)
         else:  # so that its agent generates a new key, and the certificate is renewed
             was_valid = await self._revocations.revoker.revoke(managed)
+            if managed.certificate.csr and not managed.certificate.acme_account:
+                require_new_key(self._base, managed.certificate, "an administrator has revoked the certificate")
             self._check_managed_certificates()
         return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
 

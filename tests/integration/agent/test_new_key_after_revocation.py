@@ -1,6 +1,7 @@
 """Revoking does what the dialog says: with a real agent, a real CA, and nginx as the judge of client certificates."""
 
 import socket
+from functools import partial
 
 import httpx
 import pytest
@@ -27,6 +28,11 @@ async def wait_for(api, path, status):
         return (await api.get(path)).status_code == status
 
     await eventually(has_status)
+
+
+async def needs_new_key(api):
+    [listed] = (await api.get("/api/v1/certificate/metadata")).json()
+    return listed["renewal"].get("new_key_wanted")
 
 
 async def run_as(host, agent):
@@ -70,12 +76,16 @@ async def test_revoking_replacing_the_key_and_locking_out_do_what_they_say(tmp_p
                 (await site.api.delete(f"{path}?revoke=true&reason={reason}")).raise_for_status()
                 await expect_new_key()
 
+        with case("revoked by serial number"):
+            await post(site.node, f"issuers/{CLIENT_ISSUER}/revocations", serial=f"{clients[-1].leaf.serial_number:x}")
+            await expect_new_key()
+
         with case("Replace key"):
             started = await site.api.post("/api/v1/certificate/replace-key", json={**WORKER, "reason": "superseded"})
             assert (started.status_code, started.json()["key_generated_by"]) == (202, "host")
             await expect_new_key()
             await run(site.agent)
-            assert await site.accepts_each(*clients) == [False, False, False, True]
+            assert await site.accepts_each(*clients) == [False, False, False, False, True]
 
         with case("Lock this host out"):
             locked = await post(site.node, "hosts/lock-out", owner="alice", host="worker-1")
@@ -154,12 +164,7 @@ async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_ac
             (await api.post("/api/v1/certificate/renew", json=wanted)).raise_for_status()
             await run(agent)
             await post(site.node, "operations/revoke", serials=[serial], reason=reason)
-
-            async def needs_new_key():
-                [listed] = (await api.get("/api/v1/certificate/metadata")).json()
-                return listed["renewal"].get("new_key_wanted")
-
-            await eventually(needs_new_key)
+            await eventually(partial(needs_new_key, api))
 
         keys = [(await installed()).public_key()]
         ways = [(way, reason) for way in (delete, bulk, replace_key) for reason in ("superseded", "keyCompromise")]
