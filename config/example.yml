@@ -47,8 +47,9 @@ common:
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/dane.md). Default: true.
   # tlsa_check: true
 
-  # Where clients download the CRLs of the private CA (docs/client-certificates.md). Default: ui.external_url.
-  # crl_base_url: http://acme.example.com:8989
+  # Where clients download the CRLs of the private CA (docs/client-certificates.md), such as
+  # http://acme.example.com:8989. Empty: ui.external_url.
+  # crl_base_url: ""
 
   # true allows draft challenges, dns-account-01 and dns-persist-01 (docs/dns.md). They may change.
   # experimental: false
