@@ -314,6 +314,7 @@ class Certificates(ReadableCertificates):
         renewal = self._state.renewal(present)
         if renewal.cause == REFUSED_KEY or (renewal.ari is not None and renewal.ari.revoked):
             self.check_key(wanted.csr)  # a leaked key may be the cause
+            self.refuse_revoked_key(wanted.csr)  # or an administrator's revocation by serial number
         self._base.issuers.get(wanted.next_issuer)
         old = self._state.revocation_of(present)
         work = self.order(caller, wanted, revoke=old, reason=reason, quiet=quiet)
