@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import platform
 import re
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 from typing import NamedTuple
@@ -99,6 +102,18 @@ _FILES = {
     ("rpm", "x86_64"): "acme-manager-client-[0-9]*.x86_64.rpm",
     ("rpm", "aarch64"): "acme-manager-client-[0-9]*.aarch64.rpm",
 }
+_FILE_VERSION = re.compile(r"acme-manager-client[_-]([^_-]*)")
+_VERSION = re.compile(r"v?(?P<release>\d{1,9}(?:\.\d{1,9})+)(?:\+(?P<commits>\d{1,9}))?")
+
+
+class AgentPackage(NamedTuple):
+    """A package file of the agent."""
+
+    format: str
+    architecture: str
+    file: str
+    version: str
+    sha256: str
 
 
 class AgentPackages:
@@ -121,8 +136,47 @@ class AgentPackages:
         The kinds are formats, each with an architecture as `dpkg --print-architecture` or `uname -m` calls it.
         """
         found = {kind: [file.name for file in self.folder.glob(pattern)] for kind, pattern in _FILES.items()}
-        return {kind: max(names, key=_version) for kind, names in found.items() if names}
+        return {kind: max(names, key=_file_version_key) for kind, names in found.items() if names}
+
+    def version(self) -> str:
+        """Return the version that agents of all systems can be upgraded to; empty if there are no packages."""
+        return min(map(_version_of, self.newest().values()), key=_version_key, default="")
+
+    def with_checksums(self) -> Sequence[AgentPackage]:
+        """Return the newest packages that can be read. It blocks: each file is hashed once."""
+        packages = []
+        for (package_format, architecture), name in self.newest().items():
+            with suppress(OSError):  # the file is being replaced
+                status = (self.folder / name).stat()
+                checksum = _sha256(self.folder / name, (status.st_size, status.st_ctime_ns))
+                packages.append(AgentPackage(package_format, architecture, name, _version_of(name), checksum))
+        return packages
 
 
-def _version(name: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", name)]
+def is_older_version(version: str, other: str) -> bool:
+    """Return True if both are versions like `1.2.0` or `1.2.0+15.gabc123`, and the first is the older one."""
+    key = _version_key(version)
+    return bool(key) and key < _version_key(other)
+
+
+def _version_key(version: str) -> tuple[tuple[int, ...], ...]:
+    """Return a sort key: the release, then the number of commits since. It is empty for any other text."""
+    parts = _VERSION.match(version)
+    if parts is None:
+        return ()
+    return tuple(map(int, parts["release"].split("."))), (int(parts["commits"] or 0),)
+
+
+def _version_of(file_name: str) -> str:
+    found = _FILE_VERSION.match(file_name)
+    return found[1] if found else ""
+
+
+def _file_version_key(file_name: str) -> tuple[tuple[int, ...], ...]:
+    return _version_key(_version_of(file_name))
+
+
+@lru_cache(maxsize=2 * len(_FILES))
+def _sha256(file: Path, _state: tuple[int, int]) -> str:
+    with file.open("rb") as content:
+        return hashlib.file_digest(content, "sha256").hexdigest()

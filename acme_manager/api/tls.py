@@ -101,6 +101,11 @@ class Tls(Reconfigurable):
     def _is_ordered(self, settings: TlsConfig, identity: ServerIdentity) -> bool:
         return settings.orders and bool(self._ordered) and identity.belongs_to(self._ordered)
 
+    @property
+    def requires_client_certificate(self) -> bool:
+        """Whether clients must present a certificate (`client_ca_file`)."""
+        return self._made.own.settings.client_ca_file is not None
+
     def is_self_made(self, host: str) -> bool:
         """Return whether browsers that ask for a host get the certificate that the server has made itself."""
         if self.identity is None:

@@ -77,6 +77,10 @@ def _run(flags: ClientFlags, command: str, names: Sequence[str]) -> int:
         structlog.get_logger(__name__).warning("command line warning", err=warning)
     registry = new_registry("client")
     runner = Runner.of(flags, os.environ, registry)
+    if command == "upgrade":
+        from acme_manager.cli.upgrade_agent import upgrade  # the service never needs it
+
+        upgrade(runner)
     if command or flags.dry_run or flags.import_from:
         from acme_manager.client.subcommands import Subcommands  # the service shows nobody tables
 

@@ -22,6 +22,7 @@ COMMANDS = {
     "delete": "Delete certificates on the server and their files on this host, after asking.",
     "report": "Send the certificates in files, folders or nmap's XML output to the server, for discovery.",
     "deliver": "Deliver certificates to destinations now; with -dry-run, test the log-in and say what would change.",
+    "upgrade": "Install the server's version of the agent, if that is newer; with -dry-run, only compare them.",
 }
 SETUP = {"setup": "Set up this host with a code, as the server's page says. It has its own -help."}
 """A command with flags of its own."""

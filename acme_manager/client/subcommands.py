@@ -47,6 +47,10 @@ _NOT_INSTALLED_YET = (
     "{} is not installed yet. A running agent service installs it within 30 seconds; "
     "without the service, run: acme-manager-client -client.once"
 )
+_ONLY_FETCHES = (
+    "This host only fetches certificates (-client.pull-only): {} the certificate on its page at the server, or see "
+    "'Pull-only and full mode' in the agent's manual"
+)
 
 
 class NotConfirmed(Rejected):
@@ -69,7 +73,12 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         if not command:
             return await self.dry_run()
         carry_out: Callable[[Names], Awaitable[int]] = getattr(self, command.replace("-", "_"))
-        return await carry_out(names)
+        try:
+            return await carry_out(names)
+        except ManagerRefused as error:
+            if self._flags.pull_only and error.status == httpx.codes.FORBIDDEN and command in {"renew", "revoke"}:
+                raise ManagerRefused(f"{error}. {_ONLY_FETCHES.format(command)}", error.status) from None
+            raise
 
     async def dry_run(self) -> int:
         """Print the plan."""

@@ -43,7 +43,8 @@ from acme_manager.web.certificate_changes import certificate_at, id_of, note, re
 from acme_manager.web.certificates import effective_challenge
 from acme_manager.web.forms import Form, form_page, submitted
 from acme_manager.web.guides import guides
-from acme_manager.web.page import go_to, page, server_address, shown_key, wait_for_copy, wants_json
+from acme_manager.web.host_access import chain_is_client_only, server_endpoint
+from acme_manager.web.page import go_to, page, wait_for_copy, wants_json
 from acme_manager.web.viewer import Viewer, find_viewer
 from acme_manager.web.words import moment
 
@@ -129,6 +130,7 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         read = {"chain": kept.chain, "versions": kept.versions, "storage": kept.wrong}
         return answer({**facts, "renewal": renewal, "attempts": attempts, **more, **read})
     shown = [_shown(one, services().clock.now()) for one in attempts]
+    endpoint, client_only = server_endpoint(), chain_is_client_only(kept.chain)
     return await page(
         "certificate.html",
         viewer,
@@ -154,7 +156,9 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         challenge=f"dns-01 with {dns}" if dns else f"http-01 with {http}" if http else "",
         key_for_viewer=not known.csr and may_have_key(viewer, known.owner),
         readable=(readable := not viewer.public and viewer.may(Scope.READ, known.owner)),
-        guides=guides(known, server_address(), shown_key()) if readable else (),
+        guides=guides(known, endpoint, client_only=client_only) if readable else (),
+        endpoint=endpoint,
+        client_only=client_only,
         **_outcome(shown),
     )
 

@@ -40,8 +40,15 @@ VERDICTS = {
     Verdict.UNKNOWN: (Tone.WARN, "Unknown"),
     Verdict.OLD: (Tone.WARN, "Old one served"),
     Verdict.KNOWN: (Tone.QUIET, "Known"),
-    Verdict.OURS: (Tone.GOOD, "Ours"),
+    Verdict.OURS: (Tone.GOOD, "Managed or replaced"),
 }
+
+
+def state_of(certificate: SeenCertificate) -> tuple[Tone, str]:
+    """Return the tone and label of a discovered certificate. Managed and replaced certificates share one verdict."""
+    if certificate.verdict is not Verdict.OURS:
+        return VERDICTS[certificate.verdict]
+    return (Tone.QUIET, "Replaced") if certificate.replaced else (Tone.GOOD, "Managed")
 
 
 @routes.get("/findings")
@@ -61,6 +68,7 @@ async def findings() -> Response:
         **part_of(shown, now),
         counts=counts,
         verdicts=VERDICTS,
+        state_of=state_of,
         weaknesses_of=weaknesses_of,
         weakness=WEAKNESSES.get(args.get("weakness", "")),
         take_over=partial(take_over, viewer),
@@ -103,7 +111,7 @@ def _csv_row(certificate: SeenCertificate) -> tuple[str, ...]:
     facts = certificate.about
     return (
         facts.names,
-        VERDICTS[certificate.verdict][1],
+        state_of(certificate)[1],
         facts.encryption,
         " ".join(weaknesses_of(certificate)),
         facts.issuer,
@@ -143,7 +151,7 @@ async def finding(viewer: Viewer, form: Form, error: BaseException | None) -> Re
         viewer,
         failure=error,
         one=one,
-        verdict=VERDICTS[one.verdict],
+        verdict=state_of(one),
         ours=CertificateId.from_key(one.ours) if one.ours else None,
         take_over=take_over(viewer, one),
         entry=entry_lines(entry_of(wanted)) if any(it.file for it in one.seen) else "",

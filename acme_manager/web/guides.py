@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Sequence
 from pathlib import PurePosixPath
@@ -16,6 +17,8 @@ from acme_manager.domain.chain import file_name
 from acme_manager.domain.installation import (
     APACHE,
     CADDY,
+    CLIENT_CERT_FILE,
+    CLIENT_KEY_FILE,
     FOLDER,
     HAPROXY,
     NGINX,
@@ -33,6 +36,11 @@ _NEEDS_AGENT = Markup(
     "one, only add the entry below “certificate” to its configuration. Its token has to reach this certificate, and "
     "the files are in its <code>certificate_dir</code>."
 )
+_START_AGENT = ("systemctl enable acme-manager-client", "systemctl restart acme-manager-client")
+_CONFIG_FILE = "/etc/acme-manager/client-config.yml"
+_EXAMPLE_URL = "https://service.example.com/"
+_PATHS_NOTE = "These are the agent's files with `formats: [fullchain]`. Set `owner` to let another user read them."
+_JAVA_NOTE = "Add `formats: [pkcs12]` and `format_password: changeit` to the certificate's entry for the agent."
 _SERVERS = (NGINX, APACHE, HAPROXY, CADDY, TOMCAT)
 
 
@@ -44,10 +52,41 @@ class Guide(msgspec.Struct, frozen=True, kw_only=True):
     note: str = ""
 
 
-def guides(certificate: Certificate, address: str, pin: str = "", token: str = "TOKEN") -> Sequence[Guide]:  # noqa: S107 stands for one
-    """Return the ways to install a certificate, for hosts with a token that may read it. `pin`: the server's own key.
+class ServerEndpoint(msgspec.Struct, frozen=True):
+    """How hosts reach this server. `pin` is the server's own key, or empty if a CA vouches for the server."""
 
-    There are none for that of an ACME client, which installs it itself, and for our own, which no token reads.
+    url: str
+    pin: str = ""
+    requires_client_certificate: bool = False
+
+    @property
+    def curl_options(self) -> str:
+        """The options with which curl connects."""
+        trust = f"-fsSk --pinnedpubkey {shlex.quote(self.pin)}" if self.pin else "-fsS"
+        if self.requires_client_certificate:
+            return f"{trust} --cert {CLIENT_CERT_FILE} --key {CLIENT_KEY_FILE}"
+        return trust
+
+    @property
+    def agent_flags(self) -> Sequence[str]:
+        """The flags with which the agent connects."""
+        flags = [f"-client.tls-pinned-key={self.pin}"] if self.pin else []
+        if self.requires_client_certificate:
+            flags += [f"-client.tls-cert-file={CLIENT_CERT_FILE}", f"-client.tls-key-file={CLIENT_KEY_FILE}"]
+        return flags
+
+
+def guides(
+    certificate: Certificate,
+    endpoint: ServerEndpoint,
+    token: str = "TOKEN",  # noqa: S107 a placeholder
+    *,
+    client_only: bool = False,
+) -> Sequence[Guide]:
+    """Return the ways to install a certificate, for hosts with a token that may read it.
+
+    A `client_only` certificate gets recipes for calling a service. There are none for the certificate of an ACME
+    client, which installs it itself, and for the server's own, which no token reads.
     """
     if certificate.acme_account or is_own(certificate):
         return ()
@@ -56,15 +95,18 @@ def guides(certificate: Certificate, address: str, pin: str = "", token: str = "
     )
     by_curl = Guide(
         name="With curl, for anything else",
-        steps=(save_token, SetupStep(_curl(certificate, address, pin))),
+        steps=(save_token, SetupStep(_curl(certificate, endpoint))),
         note="Needs jq. Repeat the second step in its folder after each renewal, and reload what uses these files.",
     )
+    if client_only:
+        with_agent = () if certificate.csr else (_client_with_agent(certificate, endpoint, save_token),)
+        return (*with_agent, by_curl, *_client_usage(certificate))
     if certificate.csr:
         windows = SetupStep(f"certreq -accept .\\{file_name(certificate, '.crt')}", "PowerShell, as administrator")
         note = "For a key that was created with certreq. First download the certificate (above)."
         return by_curl, Guide(name="Windows, IIS", steps=(windows,), note=note)
     return (
-        *(_with_agent(certificate, address, pin, save_token, one) for one in _SERVERS),
+        *(_with_agent(certificate, endpoint, save_token, one) for one in _SERVERS),
         by_curl,
         Guide(
             name="Windows, IIS",
@@ -74,26 +116,24 @@ def guides(certificate: Certificate, address: str, pin: str = "", token: str = "
     )
 
 
-def _with_agent(certificate: Certificate, address: str, pin: str, save_token: SetupStep, server: ServerKind) -> Guide:
+def _with_agent(certificate: Certificate, endpoint: ServerEndpoint, save_token: SetupStep, server: ServerKind) -> Guide:
     verb = "restart" if server.service.startswith("tomcat") else "reload"
     entry = entry_of(certificate)
     common = yaml.safe_dump({"common": {"certificate_dir": FOLDER, **server.common, "cmd_enabled": True}})
     lines = entry_lines({**entry, **server.more, "post_cmd_run": f"systemctl {verb} {server.service}"})
     paths = paths_for(server, entry)
-    start = ["systemctl enable acme-manager-client", "systemctl restart acme-manager-client"]
+    start = list(_START_AGENT)
     if any(shlex.quote(path.replace("*", "")) != path.replace("*", "") for path in paths):
         # Each server has rules of its own for quotes, and nginx none for `$`: give it a link with a plain name.
         links = [str(PurePosixPath("/etc/ssl", file_name(certificate, one))) for one in server.files]
         start += [f"ln -sfn {shlex.quote(path)} {link}" for path, link in zip(paths, links, strict=True)]
         paths = links
-    flags = "-client.pull-only" + (f" -client.tls-pinned-key={pin}" if pin else "")
-    settings = f"ACME_MANAGER_URL={shlex.quote(f'{address}/api/v1')}\nFLAGS={shlex.quote(flags)}"
     return Guide(
         name=server.name,
         steps=(
             save_token,
-            SetupStep(f"{common}certificate:\n{lines}", "/etc/acme-manager/client-config.yml"),
-            SetupStep(settings, "/etc/default/acme-manager-client"),
+            SetupStep(f"{common}certificate:\n{lines}", _CONFIG_FILE),
+            _service_settings(endpoint),
             SetupStep("\n".join(start), "as root"),
             SetupStep(server.lines.format(*paths), server.where),
         ),
@@ -101,15 +141,56 @@ def _with_agent(certificate: Certificate, address: str, pin: str, save_token: Se
     )
 
 
-def _curl(certificate: Certificate, address: str, pin: str) -> str:
+def _service_settings(endpoint: ServerEndpoint) -> SetupStep:
+    flags = " ".join(("-client.pull-only", *endpoint.agent_flags))
+    settings = f"ACME_MANAGER_URL={shlex.quote(f'{endpoint.url}/api/v1')}\nFLAGS={shlex.quote(flags)}"
+    return SetupStep(settings, "/etc/default/acme-manager-client")
+
+
+def _client_with_agent(certificate: Certificate, endpoint: ServerEndpoint, save_token: SetupStep) -> Guide:
+    common = yaml.safe_dump({"common": {"certificate_dir": FOLDER}})
+    lines = entry_lines({**entry_of(certificate), "formats": ["fullchain"]})
+    return Guide(
+        name="With the agent",
+        steps=(
+            save_token,
+            SetupStep(f"{common}certificate:\n{lines}", _CONFIG_FILE),
+            _service_settings(endpoint),
+            SetupStep("\n".join(_START_AGENT), "as root"),
+        ),
+        note=_NEEDS_AGENT,
+    )
+
+
+def _client_usage(certificate: Certificate) -> Sequence[Guide]:
+    """Return recipes for calling a service with a client certificate, with the paths of the agent's files."""
+    chain, key = paths_for(NGINX, entry_of(certificate))
+    quoted_chain, quoted_key = (json.dumps(path, ensure_ascii=False) for path in (chain, key))
+    keystore = shlex.quote(chain.removesuffix(".fullchain.pem") + ".p12")
+    curl = f"curl --cert {shlex.quote(chain)} \\\n  --key {shlex.quote(key)} \\\n  {_EXAMPLE_URL}"
+    python = f'requests.get("{_EXAMPLE_URL}", cert=(\n    {quoted_chain},\n    {quoted_key},\n))'
+    nginx = (
+        f"proxy_pass {_EXAMPLE_URL};\nproxy_ssl_certificate {quoted_chain};\nproxy_ssl_certificate_key {quoted_key};"
+    )
+    java = f"java -Djavax.net.ssl.keyStore={keystore} \\\n  -Djavax.net.ssl.keyStorePassword=changeit -jar app.jar"
+    recipes = (
+        ("curl", curl, _PATHS_NOTE),
+        ("Python", python, _PATHS_NOTE),
+        ("nginx as a proxy", nginx, f"{_PATHS_NOTE} Have `post_cmd_run` reload nginx."),
+        ("Java", java, _JAVA_NOTE),
+    )
+    return [Guide(name=f"Call a service: {name}", steps=(SetupStep(text),), note=note) for name, text, note in recipes]
+
+
+def _curl(certificate: Certificate, endpoint: ServerEndpoint) -> str:
     """Return commands that show the token in no process's arguments, and keep the old files if the server is down."""
     issuer, domain, name = (quote(one, safe="") for one in (certificate.issuer, certificate.domain, certificate.name))
-    url = f"{address}/api/v1/certificate/{issuer}/{domain}" + (f"?name={name}" if name else "")
+    url = f"{endpoint.url}/api/v1/certificate/{issuer}/{domain}" + (f"?name={name}" if name else "")
     answer, chain, key = (file_name(certificate, one) for one in (".json", ".fullchain.pem", ".key"))
     parts = ".cert" if certificate.bundle else ".cert, .ca_issuer"
     steps = [
         f"printf 'Authorization: Bearer %s' \"$(cat {_TOKEN_FILE})\" |\n"
-        f"  curl -fsS{f'k --pinnedpubkey {pin}' if pin else ''} -H @- -o {answer} {shlex.quote(url)}",
+        f"  curl {endpoint.curl_options} -H @- -o {answer} {shlex.quote(url)}",
         f"jq -r '{parts}' {answer} > {chain}",
         *([] if certificate.csr else [f"jq -r .private_key {answer} > {key}"]),
         f"rm {answer}",

@@ -3,50 +3,48 @@
 The latter ends what lets it in. Machines with one name are told apart by what they fetch.
 
 `/ui/host-add` has one line that sets up a host with a certificate, and shows live how far its hosts are. Behind the
-line is a script, `/install/CODE`, which hands over to the agent's `setup`.
+line is a script (install_scripts.py), which hands over to the agent's `setup`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from glob import escape
-from importlib.resources import files
 from itertools import islice
 from operator import itemgetter
-from shlex import quote
-from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager import __version__
 from acme_manager.api.answers import answer_list
-from acme_manager.api.hosts import find_invitation
 from acme_manager.api.observe import recorded_as
-from acme_manager.api.openapi import Text, describe
 from acme_manager.api.request import current_request, services
 from acme_manager.api.tokens import revoke_noted
-from acme_manager.build import how_to_add
+from acme_manager.build import how_to_add, is_older_version
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.installation import FOLDER, entry_of, identity_in
-from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.names import searchable
 from acme_manager.domain.report import Installed
 from acme_manager.domain.searching import Words, fits, words_in
 from acme_manager.domain.times import from_milliseconds, span
 from acme_manager.domain.titles import title_of
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import AcmeManagerError, InvalidRequest, NotFound
-from acme_manager.proxies import is_loopback
+from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.services.access.host_codes import host_of, is_from
 from acme_manager.services.access.tokens import mark
 from acme_manager.services.activity.host_reports import QUIET
 from acme_manager.services.catalogue.hosts import Host
 from acme_manager.services.problems.grouping import SILENT
 from acme_manager.web.forms import Form, form_page, read_form, submitted
-from acme_manager.web.page import ROWS, go_to, page, part_of, server_address, shown_key, wants_json
+from acme_manager.web.host_access import server_endpoint
+from acme_manager.web.install_scripts import install_command, unattended, upgrade_command
+from acme_manager.web.page import ROWS, go_to, page, part_of, wants_json
 from acme_manager.web.viewer import Viewer, find_viewer
 from acme_manager.web.words import USES
 
@@ -62,7 +60,9 @@ async def hosts() -> Response:
     viewer, args = await find_viewer(), current_request().args
     words = words_in(args.get("q", ""))
     everything = await services().hosts.all(viewer.read_access)
-    found = [one for one in everything if fits(words, _haystack(one))]
+    offered_version = services().agent_packages.version()
+    is_outdated = partial(_is_outdated, offered_version or __version__)
+    found = [host for host in everything if fits(words, _haystack(host, outdated=is_outdated(host)))]
     if wants_json():
         return answer_list(found)
     return await page(
@@ -76,6 +76,35 @@ async def hosts() -> Response:
             len(services().host_codes.behind(one)) for one in services().reports.of_host(host.owner, host.name)
         ),
         unheard=_unheard(viewer, words),
+        is_outdated=is_outdated,
+        endpoint=server_endpoint(),
+        upgrade=_upgrade_advice(sum(is_outdated(host) and not host.silent for host in everything), offered_version),
+    )
+
+
+class UpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
+    """What the page says about agent upgrades. `command` is empty if this server can't offer one."""
+
+    outdated_hosts: int
+    version: str
+    command: str
+    packages_are_outdated: bool
+
+
+def _is_outdated(current_version: str, host: Host) -> bool:
+    return is_older_version(host.version, current_version)
+
+
+def _upgrade_advice(outdated_hosts: int, offered_version: str) -> UpgradeAdvice:
+    command = ""
+    if offered_version:
+        with suppress(InvalidRequest):  # there is no TLS
+            command = upgrade_command()
+    return UpgradeAdvice(
+        outdated_hosts=outdated_hosts,
+        version=offered_version or __version__,
+        command=command,
+        packages_are_outdated=is_older_version(offered_version, __version__),
     )
 
 
@@ -85,8 +114,10 @@ def _unheard(viewer: Viewer, words: Words) -> Sequence[Machine]:
     return [Machine(one) for one in found if fits(words, searchable(f"{host_of(one)} {one.username}"))][:ROWS]
 
 
-def _haystack(host: Host) -> str:
+def _haystack(host: Host, *, outdated: bool) -> str:
     labels = {USES[one.use] for one in host.certificates}
+    if outdated:
+        labels.add("outdated agent")
     texts = (host.name, host.owner, host.version, SILENT if host.silent else "", *labels, *host.senders)
     return searchable(" ".join((*texts, *(one.title for one in host.certificates))))
 
@@ -183,9 +214,6 @@ _MOST_SHOWN = 10  # hosts
 _AGAIN = "The command can still be used."
 _LOG = "If this lasts, the agent's log there says why: `journalctl -u acme-manager-client`"
 _UNKNOWN = "If you don't know this host, somebody else has used the command: the page Hosts can remove it."
-install_routes = Blueprint("install", __name__, url_prefix="/install")
-
-_SHELL = " | sudo sh"
 
 
 class HostArrival(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,9 +245,7 @@ async def make_line() -> Response:
     current_request().audited = certificate.key
     services().authorization.check(viewer.acting_for(certificate.owner), certificate)
     code, expires = await services().host_codes.make(certificate, actor=viewer.actor, actor_purpose=viewer.purpose)
-    url, pin = _way()
-    options = f"-fsSk --pinnedpubkey {quote(pin)}" if pin else "-fsS"
-    line = f"curl {options} {quote(f'{url}/install/{code.text}')}{_SHELL}"
+    line = install_command(code)
     return await _page(viewer, certificate, line, expires, id=code.host_id)
 
 
@@ -250,7 +276,9 @@ async def _page(
         unattended=unattended(line),
         key_file=escape(f"{FOLDER}{identity_in(entry_of(certificate))}.key") if certificate else "",  # for `creates`
         expires=expires,
-        without_packages="" if packages() else how_to_add("agent"),
+        without_packages="" if services().agent_packages.newest() else how_to_add("agent"),
+        endpoint=server_endpoint(),
+        with_key_on_host=0 if certificate else services().host_codes.count_with_key_on_host(viewer.read_access),
         id=id,
         arrivals=[*stuck, *islice(_arrivals(certificate), _MOST_SHOWN)] if certificate else (),
     )
@@ -286,48 +314,3 @@ def _arrival(host: str, installed: Installed, certificate: Certificate) -> HostA
         return HostArrival(host=host, tone=Tone.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
     advice = "Is its web server running, does it use these files, and does its firewall let the port through?"
     return HostArrival(host=host, tone=Tone.WARN, state=f"installed, but not served: {served.why}", advice=advice)
-
-
-def unattended(line: str) -> str:
-    """Return a line for where nobody sees what curl says: it waits for the network, and fails if curl does.
-
-    A shell that gets no script succeeds.
-    """
-    return f"({line.removesuffix(_SHELL)} --retry 9 --retry-connrefused || echo exit 1){_SHELL} -s -- -yes"
-
-
-@install_routes.get("/<code>")
-@describe({200: Text}, security=())
-async def script(code: str) -> Response:
-    """Get the script that sets up a host.
-
-    For `curl … | sudo sh`, with a code from the UI. If the code can't be used, the script says why: curl would not.
-    """
-    request = current_request()
-    request.credentials = (code,)
-    try:
-        url, pin = _way()
-        services().host_codes.certificate(await find_invitation(InvitationCode.read(code).host_id))
-        facts = {"url": url, "pin": pin, "code": code, "packages": packages()}
-        lines = "".join(f"{name}={quote(value)}\n" for name, value in facts.items())
-        text = lines + files(__package__).joinpath("install.sh").read_text(encoding="utf-8")
-    except AcmeManagerError as error:
-        request.failure = str(error)
-        text = f"printf '%s\\n' {quote(f'Nothing was installed: {error}.')} >&2\nexit 1\n"
-    return Response(text, content_type="text/plain; charset=utf-8", headers={"Cache-Control": "no-store"})
-
-
-def _way() -> tuple[str, str]:
-    """Return this server's address as the client knows it, and the key that it shows there; empty: a CA vouches for it.
-
-    Raises InvalidRequest without TLS: whoever is on the way could have a host run anything, as root.
-    """
-    url = server_address()
-    if url.startswith("http:") and not is_loopback(urlsplit(url).hostname or ""):
-        raise InvalidRequest("this needs https (/ui/manual?page=tls); if a proxy has that, name it in ui.external_url")
-    return url, shown_key()
-
-
-def packages() -> str:
-    """Return the agent's packages, one to a line: format, architecture and file."""
-    return "\n".join(" ".join((*kind, file)) for kind, file in services().agent_packages.newest().items())

@@ -6,6 +6,7 @@ A new secret is shown once.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 import attrs
@@ -26,8 +27,9 @@ from acme_manager.services.access.token_updates import ALL_FIELDS, params_of
 from acme_manager.services.access.tokens import mark, state
 from acme_manager.web.certificate_changes import existing
 from acme_manager.web.forms import Form, form_page, submitted
-from acme_manager.web.guides import guides
-from acme_manager.web.page import go_to, page, page_or_json, part_of, server_address, shown_key
+from acme_manager.web.guides import Guide, guides
+from acme_manager.web.host_access import is_client_only, server_endpoint
+from acme_manager.web.page import go_to, page, page_or_json, part_of
 from acme_manager.web.viewer import Viewer, find_viewer
 from acme_manager.web.words import moment
 
@@ -274,14 +276,18 @@ async def _form_page(
 
 
 async def _show_secret(viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None) -> Response:
-    useful = certificate is not None and token.write_access.covers(certificate)
+    endpoint = server_endpoint()
+    recipes: Sequence[Guide] = ()
+    if certificate is not None and token.write_access.covers(certificate):
+        recipes = guides(certificate, endpoint, bearer, client_only=await is_client_only(certificate))
     return await page(
         "token_made.html",
         viewer,
         token=token,
         bearer=bearer,
         certificate=certificate,
-        guides=guides(certificate, server_address(), shown_key(), bearer) if certificate and useful else (),
+        guides=recipes,
+        endpoint=endpoint,
     )
 
 

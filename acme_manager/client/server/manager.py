@@ -32,6 +32,7 @@ from acme_manager.connection_errors import NEEDS_CERTIFICATE, causes, distrust, 
 from acme_manager.connections import Connections
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_from_json
 from acme_manager.domain.encoded import object_in
+from acme_manager.domain.installation import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.pasted import refuse_private_keys
 from acme_manager.domain.report import HostUse
 from acme_manager.domain.times import parse_http_date
@@ -110,6 +111,26 @@ class Manager:
         body = {"code": code, "host": host, "trouble": trouble}
         found = await self._change("POST", "/invitation/host", body, patience=READ_TIMEOUT)
         return self._read(_host_code, found)
+
+    async def upgrade_script(self) -> str:
+        """Return the shell script that upgrades the agent, from the first server that answers."""
+        trouble = ""
+        for url in self._urls:
+            try:
+                response = await self._client.get(
+                    url.removesuffix(_API) + UPGRADE_SCRIPT_PATH,
+                    timeout=httpx.Timeout(READ_TIMEOUT, connect=CONNECT_TIMEOUT),
+                )
+            except httpx.HTTPError as error:
+                trouble = why_none(url, error, self._access)
+                continue
+            if response.status_code == httpx.codes.NOT_FOUND:
+                advice = f"upgrade the server first; a proxy in front of it must pass {UPGRADE_SCRIPT_PATH}"
+                raise ManagerRefused(f"{_public(url)} offers no upgrade of the agent: {advice}", response.status_code)
+            if response.is_success and response.headers.get("Content-Type", "").startswith("text/plain"):
+                return response.text
+            trouble = message(response)
+        raise ManagerUnavailable(f"no server has sent the upgrade script: {trouble}")
 
     async def acme_key(self) -> AcmeKey:
         """Return our token's ACME key."""

@@ -66,7 +66,10 @@ class HostCodes:
         `actor` and `actor_purpose` are as in the audit log, and become the creator of the host's token.
         """
         if not _may_move(certificate):
-            raise InvalidRequest("this certificate's private key is on its host: no other one can use it")
+            raise InvalidRequest(
+                "this certificate's private key is on its host, so the server can't install it on another one: "
+                "copy the key file, or request a separate certificate"
+            )
         code = InvitationCode.new()
         expires = await self.invitations.leave(code.host_id, certificate.key, actor=actor, actor_purpose=actor_purpose)
         return code, expires
@@ -76,6 +79,11 @@ class HostCodes:
         seen = (one for _, one in self.state.certificates.items() if access.covers(one))
         found = (one for one in seen if _may_move(one) and one.owner != OWNER)
         return sorted(islice(found, most), key=attrgetter("key"))
+
+    def count_with_key_on_host(self, access: Access) -> int:
+        """Return how many visible certificates are not offered, because the server does not have their keys."""
+        without_key = (certificate for _, certificate in self.state.certificates.items() if not _may_move(certificate))
+        return sum(map(access.covers, without_key))
 
     def certificate(self, invitation: Invitation) -> Certificate:
         """Return the certificate that a code is for. Raises Conflict if the code was used, and NotFound."""

@@ -61,7 +61,7 @@ class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A certificate with all places where it was seen. `ours` is the key of the record that it belongs to.
 
     `partly`: it has names that are not those of whoever looks at it. `protected_by` are other teams that protect
-    one of its names.
+    one of its names. `replaced`: this server has not issued it, but manages a newer certificate for its names.
     """
 
     verdict: Verdict
@@ -70,6 +70,7 @@ class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     left: Left | None = None
     partly: bool = False
     protected_by: Sequence[str] = ()
+    replaced: bool = False
 
     @property
     def about(self) -> Sighting:
@@ -295,7 +296,9 @@ class Sightings:
         left = self._left.get(first.subject) if len(self._left) else None
         verdict = judge(seen, known, newer, left, now)
         ours = known or newer if verdict in {Verdict.OURS, Verdict.OLD} else None
-        return SeenCertificate(verdict=verdict, seen=tuple(seen), ours=ours.key if ours else "", left=left)
+        replaced = verdict is Verdict.OURS and known is None
+        key = ours.key if ours else ""
+        return SeenCertificate(verdict=verdict, seen=tuple(seen), ours=key, left=left, replaced=replaced)
 
     async def _seen_by(self, access: Access, rows: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
         if (owner := access.owner) is None:

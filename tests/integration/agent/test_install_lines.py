@@ -10,7 +10,7 @@ import trio
 
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.chain import Parts
-from acme_manager.web.guides import guides
+from acme_manager.web.guides import ServerEndpoint, guides
 from tests.parts.nginx import nginx
 from tests.parts.program import LOOPBACK, free_port
 from tests.parts.tls import authority, client_context
@@ -21,7 +21,11 @@ NAME = "www.example.test"
 @pytest.mark.parametrize("name", ["", "it's $odd; #1"])
 async def test_nginx_serves_what_the_lines_name(tmp_path: Path, name: str) -> None:
     certificate = Certificate(owner="web", issuer="ca", domain=NAME, name=name)
-    lines = next(one for one in guides(certificate, "https://acme.test") if one.name == "nginx").steps[-1].text
+    lines = (
+        next(one for one in guides(certificate, ServerEndpoint("https://acme.test")) if one.name == "nginx")
+        .steps[-1]
+        .text
+    )
     chain, key = re.findall(r"(?m)^ssl_.* (/.*);$", lines)
     leaf, port = authority().issue_cert(NAME), free_port()
     pem = [one.bytes().decode() for one in leaf.cert_chain_pems]

@@ -89,3 +89,14 @@ async def test_a_token_that_only_reports_sees_nothing_and_any_other_may_report_t
         for wrong in ({"found": [{"certificate": "x"}]}, {"certificates": [pem(SHOP)]}):
             assert (await api.client.post("/api/v1/findings", json=found | wrong, headers=headers)).status_code == 400
         assert (await api.client.post("/api/v1/findings", json=found)).status_code == 401
+
+
+async def test_certificate_with_a_managed_successor_is_called_replaced() -> None:
+    async with open_api() as api:
+        alice = await owner(api)
+        await alice.submit((await alice.get("findings-add")).form("findings-add"), text=pem(SHOP))
+        await api.world.certificates.request(ALICE, wish(domain="shop.example.com", san="www.shop.example.com"))
+        (row,) = (await alice.get("findings")).id("found").one("tbody").all("tr")
+        assert " Replaced " in row.text
+        (found,) = (await alice.json("findings")).json
+        assert (found["verdict"], found["replaced"]) == ("ours", True)

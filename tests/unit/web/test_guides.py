@@ -10,9 +10,11 @@ import yaml
 from msgspec.structs import replace
 
 from acme_manager.client.config.load import load_client
-from acme_manager.domain.certificate import API, OWNER, Certificate, quoted
+from acme_manager.domain.certificate import API, EVERYTHING, OWNER, Certificate, quoted
+from acme_manager.domain.chain import Link
+from acme_manager.domain.installation import FOLDER
 from acme_manager.domain.token import Scope
-from acme_manager.web.guides import Guide, guides
+from acme_manager.web.guides import Guide, ServerEndpoint, guides
 from tests.parts.program import find_program
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.test_actions import csr_for
@@ -28,7 +30,7 @@ PIN = "sha256//5FLH+cLeZ36j+La8Gu0zaHLX3t1hgj3Lu/g8Jz2L4j4="
 
 
 def guide(certificate: Certificate, name: str) -> Guide:
-    return next(one for one in guides(certificate, "https://acme.test", PIN) if one.name == name)
+    return next(one for one in guides(certificate, ServerEndpoint("https://acme.test", PIN)) if one.name == name)
 
 
 def copied(page: Page) -> str:
@@ -61,10 +63,13 @@ def test_the_agent_reads_its_configuration_and_web_servers_get_paths_without_sur
 
 def test_a_key_on_its_host_stays_there_and_there_are_no_lines_for_what_no_agent_installs() -> None:
     own = replace(PLAIN, quoted_csr=quoted("x"))
-    assert [one.name for one in guides(own, "https://acme.test")] == ["With curl, for anything else", "Windows, IIS"]
-    assert "private_key" not in str(guides(own, "https://acme.test"))
+    assert [one.name for one in guides(own, ServerEndpoint("https://acme.test"))] == [
+        "With curl, for anything else",
+        "Windows, IIS",
+    ]
+    assert "private_key" not in str(guides(own, ServerEndpoint("https://acme.test")))
     for others in ({"acme_account": "a"}, {"owner": OWNER, "name": API}):
-        assert not guides(replace(PLAIN, **others), "https://acme.test")
+        assert not guides(replace(PLAIN, **others), ServerEndpoint("https://acme.test"))
 
 
 async def test_an_administrator_gets_from_a_certificate_to_finished_lines_with_a_token_for_its_owner() -> None:
@@ -98,3 +103,40 @@ async def test_who_can_not_read_a_certificate_gets_no_lines() -> None:
         reader = await owner(api, Scope.READ)
         assert "TOKEN" in copied(await reader.get(PAGE))
         assert not (await (await owner(api, Scope.UPDATE)).get(PAGE)).root.all(id="install")
+
+
+def test_recipes_have_the_client_certificate_if_the_server_requires_one() -> None:
+    recipes = {recipe.name: recipe for recipe in guides(PLAIN, ServerEndpoint("https://acme.test", PIN, True))}
+    assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=" in recipes["nginx"].steps[2].text
+    assert "--cert /etc/acme-manager/client.crt --key " in recipes["With curl, for anything else"].steps[1].text
+
+
+async def test_client_certificate_gets_recipes_for_calling_and_an_install_command_without_web_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with open_api() as api:
+        await api.world.certificates.request(ALICE, wish())
+        certificate = api.services.certificates.list(EVERYTHING)[0]
+        leaf = replace((await api.services.certificates.chain(certificate.id))[0], usages=("client auth",))
+
+        async def chain(*_: object) -> list[Link]:
+            return [leaf]
+
+        monkeypatch.setattr(type(api.services.certificates), "chain", chain)
+        recipes = copied(await (await administrator(api)).get(PAGE))
+        assert f"curl --cert {FOLDER}test/example.com.fullchain.pem" in recipes
+        assert "proxy_ssl_certificate_key" in recipes
+        assert "listen 443" not in recipes
+        code, _ = await api.services.host_codes.make(certificate)
+        assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
+
+
+async def test_pages_say_how_a_second_host_gets_a_certificate_whose_key_is_on_the_first() -> None:
+    async with open_api() as api:
+        await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
+        admin = await administrator(api)
+        adding = await admin.get("host-add")
+        assert "No certificate yet" not in adding.text
+        for card in (adding.id("key-on-host"), (await admin.get(PAGE)).id("install")):
+            assert "Copy the private key" in card.text
+            assert "certificate_backup" in card.text

@@ -17,6 +17,7 @@ from acme_manager.build import AgentPackages
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.domain.certificate import EVERYTHING, Certificate
 from acme_manager.domain.report import Installed, Report, Served
+from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.web.page import TLS
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, wish
@@ -42,6 +43,12 @@ def said_by(script: str, **environ: str) -> str:
     return run.stderr
 
 
+def install_script(packages: str) -> str:
+    variables = f"url=https://acme.test pin= code= web_server= client_cert= client_key= packages='{packages}'\n"
+    parts = (files("acme_manager.web").joinpath(name).read_text() for name in ("agent_package.sh", "install.sh"))
+    return variables + "".join(parts)
+
+
 @pytest.mark.parametrize(
     ("stubs", "said"),
     [
@@ -57,11 +64,11 @@ def test_a_host_that_can_not_get_the_agent_is_told_why_in_one_sentence(
     tmp_path: Path, stubs: dict[str, str], said: str
 ) -> None:
     usual = {"id": "echo 0", "dpkg": "echo amd64", "apt-get": "", "curl": "", "acme-manager-client": "exit 1"}
+    usual["sha256sum"] = ""
     for name, lines in (usual | stubs).items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
-    facts = "url=https://acme.test\npin=''\ncode=''\npackages='deb amd64 agent.deb'\n"
-    script = facts + files("acme_manager.web").joinpath("install.sh").read_text()
+    script = install_script("deb amd64 agent.deb 1.0 0123")
     assert said_by(script, PATH=f"{tmp_path}:{os.environ['PATH']}").splitlines()[-1] == said
 
 
@@ -71,8 +78,7 @@ def test_a_system_without_packages_is_told_about_acme_clients(tmp_path: Path) ->
     for name, lines in {"id": "echo 0", "uname": "echo x86_64"}.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
-    facts = "url=https://acme.test\npin=''\ncode=''\npackages='rpm x86_64 agent.rpm'\n"
-    script = facts + files("acme_manager.web").joinpath("install.sh").read_text()
+    script = install_script("rpm x86_64 agent.rpm 1.0 0123")
     (said,) = said_by(script, PATH=str(tmp_path)).splitlines()
     assert said.endswith("there are ACME clients: https://acme.test/ui/manual?page=acme-clients")
 
@@ -196,3 +202,21 @@ async def test_only_administrators_let_hosts_in_and_choose_among_what_the_server
         assert "There are more" in page.text
         for page in (PAGE, "host-add"):
             assert (await (await owner(api)).get(page)).status == 403
+
+
+async def test_install_command_passes_a_client_certificate_if_the_server_requires_one(tmp_path: Path) -> None:
+    (tmp_path / "clients.pem").write_text(ServerIdentity(b"clients").chain(["ca.test"], MovableClock().now()))
+    async with open_api(replaced={"agent_packages": AgentPackages("/nowhere")}) as api:
+        await api.world.certificates.request(ALICE, wish())
+        api.app.extensions[TLS] = Tls(Flags(), TlsConfig(secret=b"s" * 32, client_ca_file=tmp_path / "clients.pem"))
+        page, line = await page_with_line(api)
+        assert "This server requires a client certificate" in page.id("line").text
+        assert " --cert /etc/acme-manager/client.crt --key /etc/acme-manager/client.key " in line
+        script = await (await api.client.get(re.findall(r"/install/\S+", line)[0])).get_data(as_text=True)
+    for name, lines in {"id": "echo 0", "acme-manager-client": 'echo "  setup "; echo "$@" >&2; exit 1'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
+        (tmp_path / name).chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    assert "-client.tls-key-file=/etc/acme-manager/client.key" in said_by(script, PATH=path)
+    with_other_key = said_by(f"set -- --client.tls-key-file /my.key\n{script}", PATH=path)
+    assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=/my.key" in with_other_key
