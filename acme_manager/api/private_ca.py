@@ -97,7 +97,7 @@ async def restore_revocations(name: str) -> Response:
     request = current_request()
     request.audited = name
     require_caller()
-    params = await read_body(RestoreRevocationsParams, strict=True)
+    params = await _read_restore_params()
     if bool(params.crl) == bool(params.serials):
         raise InvalidRequest("send either 'serials' or 'crl'", "crl")
     if len(params.serials) > SERIALS:
@@ -150,6 +150,14 @@ async def retire_root(name: str) -> Response:
     """
     await retire(name, await read_body(RetireRootParams, strict=True))
     return Response(b"", 204)
+
+
+async def _read_restore_params() -> RestoreRevocationsParams:
+    """Read the body without searching it for secrets: in megabytes of base64, something always looks like a token."""
+    try:
+        return msgspec.json.decode(await current_request().content(), type=RestoreRevocationsParams)
+    except ValueError as error:
+        raise InvalidRequest(f"the body must be a JSON object with 'serials' or 'crl': {error}") from error
 
 
 async def revoke(issuer: str, params: RevokeParams) -> Revoked:

@@ -61,6 +61,8 @@ _log = structlog.get_logger(__name__)
 
 _MANY = 200  # patterns to check in a thread
 # Shorter words can look like a token by chance, and longer ones are something else. Names of hosts have dots.
+# A line of a certificate with a URL in it is the base64 of a text with a colon, like a bearer value.
+_PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
 _WORD = re.compile(r"(?<![\w.+/-])[\w+/-]{16,200}={0,2}(?![\w.+/=-])")
 _LONG = 43  # characters that the secret of a token has, and hardly any other word
 _NEW = 5.0  # seconds after which a cluster that still writes an older format has older nodes
@@ -352,7 +354,8 @@ class Tokens:
     def refuse_credentials(self, value: object, where: str) -> None:
         """Raise InvalidRequest if a credential is in a text that somebody sent as `where`, or in one of several."""
         texts = value if isinstance(value, tuple) else (value,)
-        if any(self.is_credential(word) for text in texts if isinstance(text, str) for word in _WORD.findall(text)):
+        searched = [_PEM_CERTIFICATE.sub("", text) for text in texts if isinstance(text, str)]
+        if any(self.is_credential(word) for text in searched for word in _WORD.findall(text)):
             told = "it has a key, a token or a code, which others would see: leave that out. If anybody has, replace it"
             raise InvalidRequest(f"invalid '{where}' parameter: {told}", where)
 

@@ -23,6 +23,7 @@ from acme_manager.domain.request import OperationParams
 from acme_manager.domain.sighting import Findings, Found, facts_of
 from acme_manager.domain.times import rfc3339
 from acme_manager.domain.token import Scope, Token, hash_secret
+from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.domain.test_pem_files import made, pem
@@ -96,6 +97,7 @@ async def open_planted(*owners: Things, **world: Any) -> AsyncIterator[Api]:
         api.world.ca.said = replace(api.world.ca.said, account="https://ca.test/ouraccount")
         api.services.issuer_findings.note("test", None)
         _configure(api)
+        add_private_ca(api.world.base, "private", RootOnlyEngine())
         planted = owners or (ALICE, BOB)
         for one in planted:
             await _plant(api, one)

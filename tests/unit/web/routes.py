@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 
 import attrs
 
+from tests.fakes.pki_engine import ROOT_FINGERPRINT
 from tests.unit.api.world import Api
 
 
@@ -41,6 +42,7 @@ class Post:
 
 
 _NAMED = {"owner": "{owner}", "name": "{name}"}
+_ROOT = {"issuer": "private", "fingerprint": ROOT_FINGERPRINT}
 _PLAIN = {"owner": "{owner}", "issuer": "test", "domain": "{domain}"}
 
 GETS: Mapping[str, Get] = {
@@ -71,6 +73,8 @@ GETS: Mapping[str, Get] = {
     "ui_findings.finding": Get(who=Who.OWNER, query={"id": "{seen}"}, about_one=True),
     "ui_findings.add_page": Get(who=Who.OWNER),
     "ui_issuers.issuers": Get(who=Who.PUBLIC),
+    "ui_private_ca.private_ca_page": Get(who=Who.ADMIN, query={"issuer": "private"}),
+    "ui_private_ca.retire_page": Get(who=Who.ADMIN, query=_ROOT),
     "ui_dns.dns": Get(who=Who.PUBLIC),
     "ui_issuers.rate_limits": Get(who=Who.PUBLIC),
     "ui_cluster.cluster": Get(who=Who.PUBLIC),
@@ -102,6 +106,9 @@ POSTS: Mapping[str, Post] = {
     "ui_login.change_owner": Post(who=Who.OWNER),
     "ui_cluster.forget": Post(who=Who.ADMIN, fields={"name": "node-9", "typed": "node-9"}),
     "ui_cluster.resync": Post(who=Who.ADMIN),
+    "ui_private_ca.revoke_certificate": Post(who=Who.ADMIN, fields={"issuer": "private", "serial": "abc"}),
+    "ui_private_ca.add_root": Post(who=Who.ADMIN, fields={"issuer": "private"}),
+    "ui_private_ca.retire_root": Post(who=Who.ADMIN, fields=_ROOT | {"typed": "retire"}),
     "ui_dns.test": Post(who=Who.ADMIN, fields={"domain": "{domain}", "provider": "rfc2136"}),
     "ui_tokens.create": Post(who=Who.ADMIN, fields={"username": "{owner}", "scope": "read", "duration": "1d"}),
     "ui_tokens.replace": Post(who=Who.ADMIN, fields={"id": "{token}", "username": "{owner}", "scope": "read"}),

@@ -19,6 +19,7 @@ KEY = {"X-API-Key": "looks"}
 FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
     *("token-rotate", "host-lock-out"),
+    *("private-ca", "root-retire"),
     *("operation-new", "operation-abort", "team"),
 }
 

@@ -32,7 +32,10 @@ POLICY = {
     "frame-ancestors": "'none'",
     "base-uri": "'none'",
 }
-OURS = re.compile(r"(\./|[a-z][a-z0-9-]*|static/[a-z.]+|\.\./swagger/index\.html)?(\?[^#\s]*)?(#[\w-]+)?")
+OURS = re.compile(
+    r"(\./|[a-z][a-z0-9-]*|static/[a-z.]+|\.\./swagger/index\.html|\.\./api/v1/issuers/[\w-]+/root\.crt)?"
+    r"(\?[^#\s]*)?(#[\w-]+)?"
+)
 LINKS = ("href", "src", "action", "formaction", "data-check", "data-events", "poster", "srcset", "data", "ping")
 
 

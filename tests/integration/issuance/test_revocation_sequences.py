@@ -1,0 +1,279 @@
+"""Random sequences of events at the built-in private CA, on a real OpenBao, with two nodes and two real agents.
+
+After every step, OpenSSL judges all certificates by the agents' files. A revoked certificate has to stay revoked, and a
+valid client is never refused without three days' warning.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from pathlib import Path
+
+import attrs
+import httpx
+import pytest
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from prometheus_client import CollectorRegistry
+
+from acme_manager.client.run import OK, RunResult
+from acme_manager.client.trust import expiry_warning, most_urgent_crls
+from acme_manager.config.model import VaultConfig
+from acme_manager.domain.ca_hierarchy import to_pem
+from acme_manager.services.backup.backup import BackupReader, BackupStart, Restoring, Saving, prefixes_of
+from acme_manager.storage.vault import open_vault
+from tests.integration.issuance.private_ca_nodes import CaNode, ShiftedClock, open_ca_node
+from tests.integration.site import eventually
+from tests.integration.storage.roles import make_role, set_policy
+from tests.parts.go_clock import set_clock
+from tests.parts.mutual_tls import CLIENT_ISSUER
+from tests.parts.openbao import OpenBao, openbao
+from tests.unit.client.world import Host
+
+BUILT_IN_POLICY = """
+path "sys/mounts/pki" { capabilities = ["create", "update"] }
+path "pki/*" { capabilities = ["create", "read", "update", "list"] }
+"""
+# Each round has these steps in a random order, so that even a short sequence has every kind.
+ROUND = [
+    *["issue"] * 4,
+    *["revoke"] * 4,
+    *["jump_clock"] * 2,
+    *["rotate_root", "retire_root", "back_up", "restore", "change_leader", "set_clock_wrong", "run_offline_agent"],
+]
+NOTICE = timedelta(days=3)
+
+
+@attrs.frozen(kw_only=True)
+class Client:
+    name: str
+    leaf: x509.Certificate
+    file: Path
+    root: str  # its fingerprint
+
+
+@attrs.frozen(kw_only=True)
+class Backup:
+    content: bytes
+    roots: tuple[str, ...]
+    managed: frozenset[Client]
+
+
+@attrs.define(kw_only=True)
+class Scenario:
+    """The system under test, and a model of what it has promised."""
+
+    folder: Path
+    bao: OpenBao
+    storage: VaultConfig
+    chance: random.Random
+    clock: ShiftedClock = attrs.field(factory=ShiftedClock)
+    nodes: list[CaNode] = attrs.field(factory=list)  # the leader first
+    history: list[str] = attrs.field(factory=list)
+    clients: list[Client] = attrs.field(factory=list)
+    managed: set[Client] = attrs.field(factory=set)  # those that the server has a record of
+    revoked: set[Client] = attrs.field(factory=set)
+    known_to_offline_host: set[Client] = attrs.field(factory=set)
+    roots: list[str] = attrs.field(factory=list)  # the trusted ones, oldest first
+    backup: Backup | None = None
+
+    @property
+    def leader(self) -> CaNode:
+        return self.nodes[0]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Start the nodes on a new engine. Until the leader has filled the engine, no node may serve its CRLs."""
+        async with (
+            open_ca_node(self.storage, self.clock, built_in=True) as first,
+            open_ca_node(self.storage, self.clock, built_in=True) as second,
+        ):
+            self.nodes = [first, second]
+            assert (await second.trust()).status_code == httpx.codes.SERVICE_UNAVAILABLE
+            await first.set_up_engine()
+            copies = await first.ca.records.revoked_serials()
+            if any(client.leaf.serial_number in copies for client in self.unexpired(self.revoked)):
+                assert (await second.trust()).status_code == httpx.codes.SERVICE_UNAVAILABLE
+            await self.maintain()
+            self.roots = self.roots or [root["fingerprint"] for root in await first.roots()]
+            yield
+
+    def unexpired(self, clients) -> list[Client]:
+        margin = self.clock.now() + timedelta(minutes=10)
+        return [client for client in self.clients if client in clients and client.leaf.not_valid_after_utc > margin]
+
+    async def maintain(self) -> None:
+        """Do what the leader's workers do."""
+        await self.leader.set_up_engine()
+        await self.leader.api.services.private_cas.reconcile()
+
+    async def issue(self) -> None:
+        name = f"client-{len(self.clients)}"
+        leaf, intermediate = await self.leader.issue(name, days=self.chance.choice([2, 20, 90]))
+        [root] = [root for root in await self.leader.roots() if root["subject"] == intermediate.issuer.rfc4514_string()]
+        assert root["fingerprint"] in self.roots, "a retired root signs"
+        client = Client(name=name, leaf=leaf, file=self.folder / f"{name}.pem", root=root["fingerprint"])
+        client.file.write_text(to_pem(leaf))
+        with (self.folder / "intermediates.pem").open("a") as file:
+            file.write(to_pem(intermediate))
+        self.clients.append(client)
+        self.managed.add(client)
+
+    async def revoke(self) -> None:
+        valid = [client for client in self.unexpired(set(self.clients) - self.revoked) if client.root in self.roots]
+        if not valid:
+            await self.issue()
+        client = self.chance.choice(valid or self.clients[-1:])
+        way = self.chance.choice(["serial", "pem", *(["delete"] if client in self.managed else [])])
+        self.history.append(f"({client.name} by {way})")
+        if way == "delete":
+            answer = await self.leader.revoke_and_delete(client.name)
+            self.managed.remove(client)
+        elif way == "pem":
+            answer = await self.leader.as_admin("revocations", certificate=to_pem(client.leaf))
+        else:
+            serial = f"{client.leaf.serial_number:x}"
+            answer = await self.leader.as_admin("revocations", serial=serial, force=client not in self.managed)
+        assert answer.is_success, answer.text
+        self.revoked.add(client)
+        for node in self.nodes:
+            assert client.leaf.serial_number in await node.listed_serials()
+
+    async def rotate_root(self) -> None:
+        roots = (await self.leader.as_admin("roots")).raise_for_status().json()
+        [new] = [root["fingerprint"] for root in roots if not root["retired"] and root["fingerprint"] not in self.roots]
+        self.roots.append(new)
+
+    async def retire_root(self) -> None:
+        answer = await self.leader.as_admin("roots/retire", fingerprint=self.roots[0], force=True)
+        assert answer.status_code == (httpx.codes.CONFLICT if len(self.roots) == 1 else httpx.codes.NO_CONTENT)
+        if answer.is_success:
+            del self.roots[0]
+
+    async def back_up(self) -> None:
+        pieces = []
+
+        async def send(piece: bytes) -> None:
+            pieces.append(piece)
+
+        saving = Saving(storage=self.leader.vault, prefixes=prefixes_of(self.storage))
+        await saving.run(BackupStart(id=str(len(self.history)), made=self.clock.now().isoformat()), send)
+        self.backup = Backup(content=b"".join(pieces), roots=tuple(self.roots), managed=frozenset(self.managed))
+
+    async def restore(self) -> None:
+        """Lose the engine and all records, and restore the last backup. The nodes are off."""
+        await self.bao.api("DELETE", "sys/mounts/pki")
+        reader = BackupReader()
+        await reader.take(self.backup.content)
+        async with open_vault(self.storage, CollectorRegistry()) as vault:
+            restoring = Restoring(storage=vault, prefixes=prefixes_of(self.storage))
+            await restoring.begin(*reader.close(), replacing=True, empty=False)
+            await BackupReader(restoring.write).take(self.backup.content)
+            await restoring.end()
+        self.roots = list(self.backup.roots)
+        self.managed = set(self.backup.managed)
+        known_roots = await self._roots_in_backup()
+        self.revoked = {client for client in self.revoked if client.root in known_roots}
+
+    async def _roots_in_backup(self) -> set[str]:
+        """A root that was created after the backup is gone, and hosts refuse all of its certificates."""
+        record = await self.bao.read(f"{self.storage.certificate_prefix}/.acme-manager/house-ca")
+        return {ca.fingerprint(SHA256()).hex() for ca in x509.load_pem_x509_certificates(record["pem"].encode())}
+
+    async def change_leader(self) -> None:
+        self.nodes.reverse()
+        await self.leader.api.world.reconciler.take_over()
+        await self.maintain()
+
+    async def jump_clock(self) -> None:
+        """Move all clocks forward, and let the engine tidy its CRLs as it does twice a day."""
+        self.clock.offset += timedelta(hours=self.chance.choice([5, 6 * 24, 12 * 24, 30 * 24]))
+        set_clock(self.bao.program.pid, int(self.clock.offset.total_seconds()))
+        await self.bao.api("POST", "pki/tidy", {"tidy_revoked_certs": True, "tidy_cert_store": True})
+
+        async def tidied() -> bool:
+            return (await self.bao.api("GET", "pki/tidy-status"))["data"]["state"] == "Finished"
+
+        await eventually(tidied)
+        await self.bao.api("GET", "pki/crl/rotate")
+
+    async def set_clock_wrong(self) -> None:
+        """Let the leader's workers run once while its clock is past the expiry of every certificate."""
+        self.clock.error = timedelta(days=200)
+        await self.maintain()
+        self.clock.error = timedelta()
+        await self.maintain()
+
+    async def run_agent(self, host_name: str) -> RunResult:
+        host = Host(folder=self.folder / host_name, clock=self.clock)
+        node = self.chance.choice(self.nodes)
+        token = node.api.token()["Authorization"].removeprefix("Bearer ")
+        return await host.runner(manager_url=f"{node.url}/api/v1", manager_token=token).run(forced=False, cleanup=False)
+
+    async def run_offline_agent(self) -> None:
+        result = await self.run_agent("offline")
+        assert result.code == OK, result
+        self.known_to_offline_host = set(self.revoked)
+
+    async def accepted_by(self, host_name: str) -> set[Client]:
+        files = self.folder / host_name / "certificates" / CLIENT_ISSUER
+        command = ["openssl", "verify", "-crl_check_all", "-attime", str(int(self.clock.now().timestamp()) + 1)]
+        command += ["-no-CApath", "-no-CAstore", "-CAfile", files / "CA.pem", "-CRLfile", files / "CA.crl"]
+        command += ["-untrusted", self.folder / "intermediates.pem", *(client.file for client in self.clients)]
+        done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+        return {client for client in self.clients if f"{client.file}: OK" in done.stdout.decode()}
+
+    async def check(self) -> None:
+        result = await self.run_agent("online")
+        assert result.code == OK, result
+        accepted = await self.accepted_by("online")
+        assert not accepted & self.revoked, "a host accepts a revoked certificate"
+        valid = {client for client in self.unexpired(set(self.clients) - self.revoked) if client.root in self.roots}
+        assert valid <= accepted, "a host refuses a valid client"
+        assert all(client.root in self.roots for client in accepted), "a host trusts a retired root"
+        serials = {client.leaf.serial_number for client in self.unexpired(self.revoked)}
+        for node in self.nodes:
+            assert serials <= await node.listed_serials(), "a node serves a CRL without a revoked certificate"
+        assert await self.leader.api.services.private_cas.crl_problems() == {}
+        assert not await self.accepted_by("offline") & self.known_to_offline_host
+        for crl in await most_urgent_crls(self.folder / "offline" / "certificates"):
+            assert expiry_warning(crl, crl.expires_at - NOTICE), "a CRL expires without warning"
+
+
+@pytest.mark.parametrize(
+    ("seed", "rounds"), [(1, 1), *(pytest.param(seed, 5, marks=pytest.mark.long) for seed in range(2, 8))]
+)
+async def test_revoked_certificates_stay_revoked_and_valid_clients_are_accepted(tmp_path, seed, rounds):
+    chance = random.Random(seed)
+    steps = [step for _ in range(rounds) for step in chance.sample(ROUND, len(ROUND))]
+    async with openbao(tmp_path) as bao:
+        await set_policy(bao, "built-in-ca", BUILT_IN_POLICY)
+        storage = await make_role(bao, token_policies=["shipped", "built-in-ca"])
+        scenario = Scenario(folder=tmp_path, bao=bao, storage=storage, chance=chance)
+        for name in ("online", "offline"):
+            (tmp_path / name).mkdir()
+            Host(folder=tmp_path / name).configure(trust=[CLIENT_ISSUER], look=False)
+        try:
+            await run_steps(scenario, ["issue", "back_up", "run_offline_agent", *steps])
+        finally:
+            print("steps:", *scenario.history)  # noqa: T201 pytest shows it if the test fails
+
+
+async def run_steps(scenario: Scenario, steps: list[str]) -> None:
+    while steps:
+        async with scenario.running():
+            if scenario.history:
+                await scenario.check()
+            while steps and steps[0] != "restore":
+                step = steps.pop(0)
+                scenario.history.append(step)
+                await getattr(scenario, step)()
+                await scenario.check()
+        if steps:
+            scenario.history.append(steps.pop(0))
+            await scenario.restore()
+            steps = steps or ["issue"]

@@ -1,0 +1,141 @@
+"""A revoked client stays refused by nginx after storage is restored: real server, real agent, real storage."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+from pyrage import x25519
+
+from acme_manager.client.run import OK
+from scripts.manual import blocks
+from tests.integration.site import case, eventually
+from tests.integration.storage.roles import set_policy
+from tests.parts.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
+from tests.parts.node import AS_ADMINISTRATOR
+from tests.parts.program import PATIENCE
+
+PAGE = list(blocks("docs/revocation.md"))
+[ADD_TO_CRL] = (block.text for block in PAGE if block.language == "hcl")
+REVOKE_BY_PEM, FIND_IN_CRL, SEND_CRLS, ROTATE_ROOT = (block.text for block in PAGE if block.language == "bash")
+
+
+async def run_agent(site: MutualTls) -> None:
+    result = await site.agent.once()
+    assert result.code == OK, result
+
+
+async def serves_trust_bundle(site: MutualTls) -> bool:
+    return (await site.api.get(f"/api/v1/issuers/{CLIENT_ISSUER}/trust")).is_success
+
+
+async def before_the_backup(site: MutualTls) -> list[ClientCertificate]:
+    clients = [await site.issue(name) for name in ("good", "revoked-before", "revoked-after")]
+    await site.revoke(clients[1])
+    return clients
+
+
+async def after_the_backup(site: MutualTls, clients: list[ClientCertificate]) -> ClientCertificate:
+    """Revoke what the backup has as valid, and what it lacks. Returns another certificate that it lacks."""
+    clients.append(await site.issue("contractor"))
+    for client in clients[2:]:
+        await site.revoke(client)
+    await run_agent(site)
+    assert await site.accepts_each(*clients) == [True, False, False, False]
+    return await site.issue("forgotten")
+
+
+async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], forgotten: ClientCertificate) -> None:
+    await eventually(lambda: serves_trust_bundle(site))
+    with case("the host that has the earlier CRL"):
+        await run_agent(site)
+        assert await site.accepts_each(*clients, forgotten) == [True, False, False, False, True]
+    with case("a certificate that nobody has a record of, and a host without an earlier CRL"):
+        request = {"serial": f"{forgotten.leaf.serial_number:x}", "force": True}
+        async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
+            answer = await admin.post(f"/api/v1/issuers/{CLIENT_ISSUER}/revocations", json=request)
+            assert answer.is_success, answer.text
+            logged = (await admin.get("/api/v1/audit?action=issuer.restore_revocations")).json()["entries"]
+        assert [entry["detail"] for entry in logged] == ["serial numbers revoked again: 2"]
+        site.crl_file.unlink()
+        await run_agent(site)
+        assert await site.accepts_each(*clients, forgotten) == [True, False, False, False, False]
+
+
+@pytest.mark.long
+async def test_revocations_survive_a_snapshot_of_the_operators_own_storage(tmp_path):
+    async with mutual_tls(tmp_path) as site:
+        bao = site.bao
+        data = bao.program.folder / "data"
+        policy = (await bao.api("GET", "sys/policies/acl/acme-manager"))["data"]["policy"]
+        await set_policy(bao, "acme-manager", policy + ADD_TO_CRL)
+        clients = await before_the_backup(site)
+        await bao.stop()
+        shutil.copytree(data, tmp_path / "snapshot")
+        await bao.start()
+        await site.node.program.stop()
+        await site.node.start()
+        forgotten = await after_the_backup(site, clients)
+        await site.node.program.stop()
+        await bao.stop()
+        shutil.rmtree(data)
+        shutil.copytree(tmp_path / "snapshot", data)
+        await bao.start()
+        await site.node.start()
+        await after_the_restore(site, clients, forgotten)
+
+
+@pytest.mark.long
+async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_works(tmp_path):
+    async with mutual_tls(tmp_path, embedded=True) as site:
+        clients = await before_the_backup(site)
+        await back_up(site)
+        forgotten = await after_the_backup(site, clients)
+        await lose_everything_and_restore(site)
+        await after_the_restore(site, clients, forgotten)
+        with case("the manual: revoke by PEM"):
+            client = await site.issue("by-pem")
+            shutil.copy(client.chain, tmp_path / "client.crt")
+            await run_commands(REVOKE_BY_PEM, site)
+            assert "Revocation Date" in await run_commands(FIND_IN_CRL, site)
+        with case("the manual: send a host's CRLs"):
+            shutil.copy(site.crl_file, tmp_path / "CA.crl")
+            assert (await run_commands(SEND_CRLS, site)).count('"restored":0') == len(site.installed_crls())
+        with case("the manual: a leaked root"):
+            await run_commands(ROTATE_ROOT.replace(r"\"$old\"", r"\"$old\", \"force\": true"), site)
+            renewed = await site.issue("renewed")
+            await run_agent(site)
+            assert await site.accepts_each(clients[0], renewed) == [False, True]
+
+
+async def back_up(site: MutualTls) -> None:
+    identity = x25519.Identity.generate()
+    (site.folder / "backup-key.txt").write_text(str(identity))
+    await site.cluster.command(
+        site.node, "backup", f"{site.folder}/backup.age", f"-backup.recipient={identity.to_public()}"
+    )
+
+
+async def lose_everything_and_restore(site: MutualTls) -> None:
+    site.cluster.power_off(site.node)
+    site.cluster.lose_data(site.node)
+    key = f"-backup.identity-file={site.folder}/backup-key.txt"
+    await site.cluster.command(site.node, "restore", f"{site.folder}/backup.age", key)
+    await site.node.start()
+
+
+async def run_commands(commands: str, site: MutualTls) -> str:
+    environ = {
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+        "URL": site.node.url,
+        "API_KEY": AS_ADMINISTRATOR["X-API-Key"],
+    }
+    with trio.fail_after(PATIENCE):
+        done = await trio.run_process(
+            ["bash", "-euo", "pipefail", "-c", commands], capture_stdout=True, env=environ, cwd=site.folder
+        )
+    return done.stdout.decode()
