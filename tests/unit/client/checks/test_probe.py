@@ -15,7 +15,7 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.client.checks.probe import ProbeResult, ServiceCheck, parse_check, probe
+from acme_manager.client.checks.probe import Leaf, ProbeResult, ServiceCheck, parse_check, probe
 from acme_manager.client.checks.probe import look as probe_look
 from acme_manager.clock import SystemClock
 from acme_manager.errors import InvalidRequest
@@ -45,7 +45,7 @@ SCRIPTS: dict[str, Script] = {
     "ldap": [(b"1.3.6.1.4.1.1466.20037", LDAP_OK)],
     "postgres": [(b"\x00\x00\x00\x08\x04\xd2\x16\x2f", b"S")],
     "mysql": [(b"", mysql(0, b"\n8.0.36\0" + b"1234" + b"8 octets\0" + b"\xff\xff")), (b"\x21" + bytes(23), b"")],
-    "ftp": [(b"", b"220-files\r\n220 ready\r\n"), (b"AUTH TLS\r\n", b"234 go on\r\n")],
+    "ftp": [(b"", b"220-files\r\n Authorized use only.\r\n220 ready\r\n"), (b"AUTH TLS\r\n", b"234 go on\r\n")],
     "xmpp": [
         (b"version='1.0'>", b"<stream:stream><stream:features><starttls/></stream:features>"),
         (b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>", b"<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
@@ -197,6 +197,57 @@ async def test_a_database_does_not_count_us_among_those_who_give_up_before_they_
         with trio.fail_after(60):
             await done.wait()
     assert len(asked) == 1, "a handshake for a key that it doesn't have would fail"
+
+
+async def test_mysql_without_tls_gets_a_login_before_the_connection_ends() -> None:
+    login = (b"acme-manager-check\0\0caching_sha2_password\0", mysql(2, b"\xff\x15\x04denied"))
+    received = bytearray()
+
+    async def serve(stream: trio.SocketStream) -> None:
+        await stream.send_all(mysql(0, b"\n5\0" + bytes(30)))
+        while not received.endswith(login[0]):
+            received.extend(await stream.receive_some())
+        await stream.send_all(login[1])
+
+    async with trio.open_nursery() as nursery:
+        [listener] = await nursery.start(partial(trio.serve_tcp, serve, 0, host=LOCALHOST))
+        check = ServiceCheck(host=LOCALHOST, port=listener.socket.getsockname()[1])
+        assert "does not support TLS" in (await look(check, "mysql", pem(leaf()))).why
+        nursery.cancel_scope.cancel()
+    assert received.endswith(login[0])
+    assert (received[3], received[5] & 0x08) == (1, 0), "it is the first answer, and doesn't request TLS"
+
+
+def sites(default: trustme.LeafCert, by_name: dict[str, trustme.LeafCert]) -> ssl.SSLContext:
+    contexts = {name: context(certificate) for name, certificate in by_name.items()}
+    front = context(default)
+    front.sni_callback = lambda connection, name, _: setattr(connection, "context", contexts.get(name, front))
+    return front
+
+
+async def test_wildcard_is_verified_under_a_name_that_has_no_certificate_of_its_own() -> None:
+    wildcard, www = leaf("*.example.test"), leaf("www.example.test")
+    async with server(sites(wildcard, {"www.example.test": www})) as at:
+        for neighbors in ([], [Leaf.installed(pem(www))]):
+            assert (await probe(at, pem(wildcard), name="*.example.test", patience=0, neighbors=neighbors)).ok
+        assert (await look(at, "", pem(leaf("*.example.test")), "*.example.test")).status == "outdated"
+
+
+async def test_host_in_check_must_get_the_certificate_if_it_is_covered() -> None:
+    wildcard = leaf("*.example.test")
+    trio.socket.set_custom_hostname_resolver(Names(LOCALHOST))
+    async with server(sites(leaf("default.test"), {"shop.example.test": wildcard})) as at:
+        for host, ok in (("shop.example.test", True), ("blog.example.test", False)):
+            assert (await look(ServiceCheck(host=host, port=at.port), "", pem(wildcard), "*.example.test")).ok == ok
+
+
+async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_certificate() -> None:
+    predecessor = leaf("b.test")
+    ours = authority().issue_cert("a.test", "b.test")
+    async with server(sites(leaf("default.test"), {"a.test": ours})) as at:
+        assert (await look(at, "", pem(ours), "a.test")).ok
+    async with server(sites(predecessor, {"a.test": ours})) as at:
+        assert "different certificate for b.test" in (await look(at, "", pem(ours), "a.test")).why
 
 
 async def test_nobody_there_and_nobody_answering(monkeypatch: pytest.MonkeyPatch) -> None:

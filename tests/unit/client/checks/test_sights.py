@@ -15,7 +15,7 @@ from acme_manager.client.checks.installed import Installed
 from acme_manager.client.checks.listeners import Listener, Service
 from acme_manager.client.checks.probe import Leaf, ServiceCheck
 from acme_manager.client.checks.services import Sights
-from acme_manager.client.checks.starttls import NoTls
+from acme_manager.client.checks.starttls import HandshakeRefused, NoTls
 from acme_manager.domain.verification import NameStatus
 from tests.unit.domain.test_pem_files import made
 
@@ -36,6 +36,7 @@ class Host:
     listeners: list[Listener] = attrs.field(factory=list)
     shown: dict[tuple[int, str], Leaf] = attrs.field(factory=dict)
     asked: list[tuple[int, str]] = attrs.field(factory=list)
+    strict_ports: tuple[int, ...] = ()  # they refuse handshakes for unknown names
     sights: Sights = attrs.field(factory=Sights)
 
     def serve(self, service: Service, port: int, *processes: int, **shown: Leaf) -> None:
@@ -47,6 +48,10 @@ class Host:
     async def look(self, place: ServiceCheck, name: str, key_type: str = "") -> Leaf:
         self.asked.append((place.port, name))
         found = self.shown.get((place.port, name), self.shown.get((place.port, "")))
+        if key_type:
+            found = self.shown.get((place.port, f"{name} {key_type}"), found)
+        if found is None and place.port in self.strict_ports:
+            raise HandshakeRefused("unrecognized name")
         if found is None:
             raise NoTls("nothing")
         return found
@@ -190,3 +195,74 @@ async def test_certificates_of_others_are_told_with_port_program_and_file(host: 
     told = {one["file"].rpartition("/")[2]: one.get("place", "").rpartition(":")[2] for one in host.sights.found}
     assert told == {"blog.pem": "443", "shop.pem": "443", "unused.pem": ""}
     assert host.sights.old == frozenset()
+
+
+def named(*names: str, version: int = 1, key_type: str = "ECDSA", **facts) -> Leaf:
+    return replace(leaf(" ".join(names), version, key_type), names=frozenset(names), **facts)
+
+
+async def faults(host: Host, **installed: Leaf) -> dict[str, set[tuple[str, str]]]:
+    """Return the names that get another certificate with their status, for each certificate that has a result."""
+    found = await host.sights.look(Installed(installed, {}, NOW))
+    return {
+        identity: {(sight.name, sight.status) for sight in sights if not sight.current}
+        for identity, sights in found.items()
+    }
+
+
+async def test_each_name_of_a_certificate_is_verified(host: Host) -> None:
+    ours = named("a.test", "b.test", "mail.test", version=2)
+    host.serve(NGINX, 443, **{"": named("default.test"), "a.test": ours, "b.test": named("b.test", key_type="RSA")})
+    assert await faults(host, ours=ours) == {"ours": {("b.test", "outdated")}}
+
+
+async def test_rsa_beside_ecdsa_is_verified_for_each_key_type(host: Host) -> None:
+    ecdsa, rsa = named("a.test"), named("a.test", key_type="RSA")
+    host.serve(NGINX, 443, **{"a.test": ecdsa, "a.test RSA": rsa})
+    assert await faults(host, ecdsa=ecdsa, rsa=rsa) == {"ecdsa": set(), "rsa": set()}
+    renewed = named("a.test", version=2, key_type="RSA")
+    assert await faults(host, ecdsa=ecdsa, rsa=renewed) == {"ecdsa": set(), "rsa": {("a.test", "outdated")}}
+
+
+@pytest.mark.parametrize(("ends", "expected"), [(NOW + timedelta(1), set()), (NOW, {("a.test", "expired")})])
+async def test_unmanaged_certificate_of_the_other_key_type_is_tolerated_until_it_expires(host, ends, expected):
+    ours = named("a.test", version=2)
+    host.serve(NGINX, 443, **{"a.test": named("a.test", key_type="RSA", ends=ends), "a.test ECDSA": ours})
+    assert await faults(host, ours=ours) == {"ours": expected}
+
+
+async def test_site_with_its_own_certificate_is_a_fault_only_while_the_wildcard_is_served_nowhere(host: Host) -> None:
+    wildcard = named("*.example.test", version=2)
+    host.serve(NGINX, 443, **{"www.example.test": named("www.example.test")})
+    assert await faults(host, wild=wildcard) == {"wild": {("www.example.test", "outdated")}}
+    host.serve(NGINX, 443, 8, **{"": wildcard})
+    assert await faults(host, wild=wildcard) == {"wild": set()}
+    assert [one.names for one in host.sights.foreign] == ["www.example.test"]
+
+
+async def test_placeholders_and_wildcards_of_others_raise_no_alarm(host: Host) -> None:
+    host.serve(Service(unit="postgresql"), 5432, **{"": named("db.example.test", self_signed=True)})
+    host.serve(NGINX, 443, **{"": named("*.example.test", issuer="Another CA")})
+    assert await faults(host, ours=named("db.example.test", version=2, issuer="Our CA")) == {}
+    assert len(host.sights.foreign) == 2
+
+
+async def test_client_certificate_does_not_replace_a_server_certificate(host: Host) -> None:
+    host.serve(NGINX, 443, **{"": named("a.test")})
+    assert await faults(host, client=named("a.test", version=2, client_only=True)) == {}
+
+
+@pytest.mark.parametrize("port", [443, 5222, 8883])
+async def test_service_that_insists_on_a_host_name_is_found(host: Host, port: int) -> None:
+    ours = named("192.0.2.1", "spiffe://example.test/a", "www.test")
+    host.strict_ports = (port,)
+    host.serve(NGINX, port, **{"www.test": ours})
+    assert await faults(host, ours=ours) == {"ours": set()}
+    assert [name for _, name in host.asked if name] == ["www.test"]
+
+
+async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) -> None:
+    ours = named(*(f"mail{number}.test" for number in range(100)))
+    host.serve(DOVECOT, 993, **{"": ours})
+    assert await faults(host, ours=ours) == {"ours": set()}
+    assert len(host.asked) == 11

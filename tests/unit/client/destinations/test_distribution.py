@@ -9,6 +9,7 @@ from typing import Any
 
 import attrs
 import pytest
+import structlog
 import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
@@ -185,6 +186,8 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
         later(host, minutes=61)
         for _ in range(2):
             assert (await host.run()).code == OK  # that says nothing about the certificate
+            assert "no access" in reported(host, "cloud")["unseen"]
+            assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
         assert cloud.runs[-2:] == ["describe", "verify"]
         (cloud.folder / "password").write_text("secret of cloud")
         runs = len(cloud.runs)
@@ -198,6 +201,26 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
             assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
             assert "nobody has looked" in reported(host, "cloud")["unseen"]
         assert cloud.runs[runs:] == ["describe", "deploy", "describe"]
+
+
+async def test_failed_verification_is_never_shown_as_served(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    async with device(host.folder, "cloud") as cloud:
+        configure(host, cloud, check="", env={"ACTIONS": "verify"})
+        await host.run()
+        (cloud.folder / "served.pem").write_text("")
+        (cloud.folder / "password").write_text("expired")
+        later(host, minutes=61)
+        await host.run()
+        commands = Subcommands(runner=host.runner())
+        assert await commands.run("status", ()) == OK
+        assert "cloud: not verified: no access" in capsys.readouterr().out
+        assert await commands.run("deliver", ["cloud"]) == INCOMPLETE
+        assert cloud.runs.count("deploy") == 2
+        assert await commands.run("status", ()) == INCOMPLETE
+        (cloud.folder / "password").write_text("secret of cloud")
+        assert await commands.run("deliver", ["cloud"]) == OK
+        assert host.server.kept[NAME].cert in (cloud.folder / "served.pem").read_text()
+        assert await commands.run("status", ()) == OK
 
 
 async def test_a_service_that_was_not_reloaded_is_not_served_although_its_files_are_there(host: Host) -> None:
@@ -446,7 +469,8 @@ async def test_two_certificates_do_not_replace_each_other_for_ever(
         first, second = sorted([NAME, "ca/mail.example.com"], key=lambda it: not problem.startswith(it))
         assert problem.startswith(f"{first} is not served by one: it has {second} instead, which is for it, too")
         capsys.readouterr()
-        await Subcommands(runner=host.runner(json=True)).run("status", (first,))
+        with structlog.testing.capture_logs():  # in tests, the warning about the unused destination goes to stdout
+            await Subcommands(runner=host.runner(json=True)).run("status", (first,))
         assert f"it has {second} instead" in json.loads(capsys.readouterr().out)[0]["delivered"]
 
         host.server.renew_by_itself(second)
