@@ -22,6 +22,7 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response as WerkzeugResponse
 
 from acme_manager.api import (
+    approvals,
     audit,
     certificates,
     cluster,
@@ -72,7 +73,8 @@ _ROUTES = (
     issuers.rate_limit_routes,
     tokens.routes,
     teams.routes,
-    teams.question_routes,
+    approvals.routes,
+    approvals.question_routes,
     system.plugin_routes,
     audit.routes,
     system.worker_routes,

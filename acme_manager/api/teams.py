@@ -1,150 +1,196 @@
-"""`/api/v1/team`: what owners may have, and who acts for them. `/api/v1/question`: names that need a team's word."""
+"""`/api/v1/team`: the members, limits and protected names of teams."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
+from http import HTTPStatus
+from typing import Annotated, Any
 
 import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer, filled
-from acme_manager.api.auth import for_administrators, require_caller, require_scope
-from acme_manager.api.bodies import read_body
+from acme_manager.api.answers import answer
+from acme_manager.api.auth import for_administrators
+from acme_manager.api.bodies import read_body, sent_fields
 from acme_manager.api.forward import on_leader
-from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
-from acme_manager.api.request import current_request, services
+from acme_manager.api.openapi import WRITE, Nothing
+from acme_manager.api.request import current_request, sender_of, services
 from acme_manager.domain.audit import difference
 from acme_manager.domain.team import Team
-from acme_manager.domain.times import from_milliseconds
-from acme_manager.domain.token import Scope
+from acme_manager.domain.token import Token
+from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
 
 routes = Blueprint("teams", __name__, url_prefix="/api/v1/team")
-question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
+
+NEW_NAMES: Mapping[str, str] = {
+    "guards": "protected_names",
+    "agreed": "approved_names",
+    "most_certificates": "max_certificates",
+    "orders_a_week": "max_orders_per_week",
+}
+"""The API's names for fields of `Team`. The old names stay in storage, and keep working in the API."""
+
+LIMITS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "guards"})
+"""The fields that PUT keeps if they are left out, because somebody would gain rights if they were emptied."""
 
 
 class TeamAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A team: its limits as they were set, and what it has used of them."""
+    """A team's settings, and how much of its limits it has used."""
 
     owner: str
-    names: list[str]
-    issuers: list[str]
-    most_certificates: int
-    orders_a_week: int
     groups: list[str]
     contact: str
-    guards: list[str]
-    agreed: list[str]
+    names: list[str]
+    issuers: list[str]
+    max_certificates: int
+    max_orders_per_week: int
+    protected_names: list[str]
+    approved_names: list[str]
     certificates: int
     ordered_this_week: int
-
-
-class QuestionAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """An owner's request for a name that one of the teams `of` has to agree to."""
-
-    owner: str
-    name: str
-    asked_by: str
-    asked_at: str
-    of: list[str]
+    most_certificates: int
+    orders_a_week: int
+    guards: list[str]
+    agreed: list[str]
 
 
 @attrs.frozen(kw_only=True)
-class AnswerParams:
-    """The body of POST `/api/v1/question`: what was asked for, and whether you agree."""
+class TeamParams(Team):
+    """The body of PUT `/api/v1/team/{owner}`. An empty list or 0 means no limit.
 
-    owner: str = ""
-    name: str = ""
-    agree: bool = False
+    `groups` are the identity provider's groups whose members act for the team. `names` and `issuers` are patterns for
+    what the team may request. Other owners need the team's approval for its `protected_names`. The team itself needs
+    no approval for its `approved_names`.
+    """
+
+    max_certificates: int = 0
+    max_orders_per_week: int = 0
+    protected_names: tuple[str, ...] = ()
+    approved_names: tuple[str, ...] = ()
+
+
+class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of DELETE `/api/v1/team/{owner}`."""
+
+    revoke_tokens: Annotated[bool, msgspec.Meta(description="Revoke all tokens of the team first.")] = False
 
 
 @routes.get("")
 @for_administrators({200: list[TeamAnswer]}, problems=(401, 503))
 async def list_teams() -> Response:
     """List all teams."""
-    return answer([shown(owner, team) for owner, team in services().teams.all().items()])
+    return answer([team_answer(owner, team) for owner, team in services().teams.all().items()])
 
 
 @routes.put("/<owner>")
 @on_leader("team.change")
-@for_administrators({204: Nothing}, body=Team, problems=(*WRITE, 409))
+@for_administrators({204: Nothing}, body=TeamParams, problems=(*WRITE, 409))
 async def change_team(owner: str) -> Response:
-    """Make an owner a team, or change what it may have.
+    """Create a team, or change its settings.
 
-    It replaces all of its settings. What is empty or 0 is no limit. Members of `groups` at the log-in provider act for
-    the owner, without a change of the configuration.
+    Limits and `protected_names` that are left out stay as they are; send `[]` or `0` to remove them. `groups`,
+    `approved_names` and `contact` are emptied if they are left out.
     """
-    await change(owner, await read_body(Team, strict=True))
+    params = await read_body(TeamParams, strict=True)
+    sent = await sent_fields()
+    try:
+        await change(owner, lambda current: _updated(current, params, sent))
+    except InvalidRequest as error:
+        raise_if_any([_with_sent_name(complaint, sent) for complaint in error.complaints])
+        raise
     return Response(b"", 204)
 
 
 @routes.delete("/<owner>")
 @on_leader("team.remove")
-@for_administrators({204: Nothing}, problems=(401, 404, 503))
+@for_administrators({204: Nothing}, query=TeamDeletionQuery, problems=(400, 401, 404, 503))
 async def remove_team(owner: str) -> Response:
-    """Lift all limits of a team.
+    """Delete a team.
 
-    Its certificates and tokens stay.
+    Its members lose access, and its limits, protected names and approvals end. Its certificates stay. Without
+    `revoke_tokens=true`, its tokens stay valid and are no longer restricted by the team's limits.
     """
-    await change(owner, None)
+    query = current_request().args
+    if query.keys() - {"revoke_tokens"} or query.get("revoke_tokens", "false") not in {"true", "false"}:
+        raise InvalidRequest("the only parameter is 'revoke_tokens', which must be true or false", "revoke_tokens")
+    await delete(owner, revoke_tokens=query.get("revoke_tokens") == "true")
     return Response(b"", 204)
 
 
-@question_routes.get("")
-@describe({200: list[QuestionAnswer]}, security=(API_KEY, BEARER), problems=(401, 503))
-async def list_questions() -> Response:
-    """List the names that wait for somebody's word.
-
-    With a token, those that its owner can answer.
-    """
-    caller = require_caller()
-    found = [
-        filled(QuestionAnswer, one, asked_by=one.asked.by, asked_at=from_milliseconds(one.asked.at))
-        for one in services().teams.approvals.questions()
-        if caller is None or caller.username in one.of
-    ]
-    return answer(found)
-
-
-@question_routes.post("")
-@describe({204: Nothing}, body=AnswerParams, security=(API_KEY, BEARER), problems=(*WRITE, 403, 404, 409))
-@on_leader("team.answer")
-async def answer_question() -> Response:
-    """Agree to a name, or refuse it.
-
-    With a token, this takes the scope `update`, and an owner who guards the name. Renewals never ask again.
-    """
-    caller, params = require_caller(), await read_body(AnswerParams, strict=True)
-    if caller is not None:
-        require_scope(caller, Scope.UPDATE)
-    await say(params.owner, params.name, agree=params.agree, team=caller.username if caller else "")
-    return Response(b"", 204)
-
-
-async def change(owner: str, team: Team | None) -> None:
-    """Set what a team may have, or (None) lift its limits, with an entry in the audit log. Raises as Teams does."""
-    request, teams = current_request(), services().teams
-    request.audited, old = owner, teams.all().get(owner)
-    request.note_change(difference(_facts(old) if old and team else None, _facts(team or old or Team())) or "nothing")
-    await (teams.remove(owner) if team is None else teams.put(owner, team))
-
-
-def _facts(team: Team) -> Mapping[str, Any]:
-    return {name: str(it or "") if isinstance(it, int) else it for name, it in attrs.asdict(team).items()}
-
-
-async def say(owner: str, name: str, *, agree: bool, team: str) -> None:
-    """Answer a question for a team, or (without one) as an administrator. Raises as Teams.answer does."""
+async def change(owner: str, update: Callable[[Team], Team]) -> None:
+    """Create or change a team, and describe the change in the audit log. Raises what `Teams.change` raises."""
     request = current_request()
-    request.audited = f"{owner}/{name}"
-    request.note_change("yes" if agree else "no")
-    await services().teams.approvals.answer(
-        owner, name, agree=agree, by=request.actor if team else request.who, team=team
-    )
+    request.audited = owner
+
+    def audited_update(current: Team) -> Team:
+        before = _audit_facts(current) if owner in services().teams.all() else None
+        team = update(current)
+        request.note_change(difference(before, _audit_facts(team)) or "nothing")
+        return team
+
+    await services().teams.change(owner, audited_update)
 
 
-def shown(owner: str, team: Team) -> dict[str, Any]:
-    """Return a team, and what it has used."""
-    certificates, used = services().certificates.number(owner), services().rate_limits.this_week(owner)
-    return {"owner": owner, **msgspec.to_builtins(team), "certificates": certificates, "ordered_this_week": used}
+async def delete(owner: str, *, revoke_tokens: bool) -> None:
+    """Delete a team, with an audit entry for each revoked token. Raises what `TeamDeletion.delete` raises."""
+    request = current_request()
+    request.audited = owner
+    request.note_change(difference(None, _audit_facts(services().teams.get(owner))) or "nothing")
+
+    def record_revocation(token: Token) -> None:
+        services().audit.note(
+            **sender_of(request, services().cluster),
+            action="token.revoke",
+            owner=owner,
+            object=token.id,
+            status=HTTPStatus.NO_CONTENT.value,
+            detail=difference(None, {"owner": owner, "purpose": token.purpose, "reason": "its team was deleted"}),
+        )
+
+    await services().team_deletion.delete(owner, revoke_tokens=revoke_tokens, on_revoked=record_revocation)
+
+
+def team_answer(owner: str, team: Team) -> dict[str, Any]:
+    """Return a team in the form of `TeamAnswer`."""
+    settings = msgspec.to_builtins(team)
+    return {
+        "owner": owner,
+        **settings,
+        **{new_name: settings[field] for field, new_name in NEW_NAMES.items()},
+        "certificates": services().certificates.number(owner),
+        "ordered_this_week": services().rate_limits.this_week(owner),
+    }
+
+
+def _updated(current: Team, params: TeamParams, sent: Collection[str]) -> Team:
+    """Return the team that a PUT asks for. Raises InvalidRequest if the two names of a field contradict each other."""
+    values = {}
+    for field in attrs.fields_dict(Team):
+        present = getattr(current, field)
+        offered = {getattr(params, name) for name in (field, NEW_NAMES.get(field)) if name and name in sent}
+        if len(offered) > 1:
+            # A program that edits the response of GET sends both names, but has changed only one of them.
+            offered.discard(present)
+        if len(offered) > 1:
+            raise InvalidRequest(f"'{NEW_NAMES[field]}' and its old name differ: send only one", NEW_NAMES[field])
+        if offered:
+            values[field] = offered.pop()
+        elif field in LIMITS:
+            values[field] = present
+    return Team(**values)
+
+
+def _with_sent_name(complaint: Complaint, sent: Collection[str]) -> Complaint:
+    """Return a validation error with the name under which the caller sent the field."""
+    new_name = NEW_NAMES.get(complaint.where)
+    if new_name is None or complaint.where in sent:
+        return complaint
+    return Complaint(new_name, complaint.message.replace(f"'{complaint.where}'", f"'{new_name}'"))
+
+
+def _audit_facts(team: Team) -> Mapping[str, Any]:
+    facts = {}
+    for field, value in attrs.asdict(team).items():
+        facts[NEW_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
+    return facts

@@ -47,6 +47,7 @@ ever.
 | 17 | certificates can keep their key at renewals (`reuse_key`); older leaders would drop that, and replace the key |
 | 17 | no leader lets a CSR add identities: a scan for such certificates that finds none need not be repeated |
 | 17 | certificates have the exact expiry that an ACME client has requested; older nodes take it for a foreign field |
+| 17 | approvals cover one issuer, and are records of their own; older leaders would ask for approval again |
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ RETIRED_ROOTS = 17
 KEY_REUSE = 17
 VALIDATED_IDENTITIES = 17
 EXACT_EXPIRY = 17
+APPROVALS = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"

@@ -1,9 +1,8 @@
-"""Teams: owners that run themselves. What an administrator has set for one of them holds at every door."""
+"""Teams: owners that manage their own certificates, within limits that an administrator sets."""
 
 from __future__ import annotations
 
 import attrs
-import msgspec
 
 from acme_manager.domain.names import bare_patterns
 from acme_manager.domain.patterns import overlaps
@@ -11,10 +10,11 @@ from acme_manager.domain.patterns import overlaps
 
 @attrs.frozen(kw_only=True)
 class Team:
-    """What an owner may have, and who acts for it. What is empty or 0 is no limit. Renewals are never held up.
+    """An owner's members and limits. An empty list or 0 means no limit. Limits never block renewals.
 
-    Members of `groups` at the log-in provider do everything for the owner, and make its tokens. Others need this team's
-    word for names that it `guards`, and `agreed` are the names for which this owner has somebody else's.
+    Members of `groups` at the identity provider act for the owner, and create its tokens. `guards` are the protected
+    names, for which other owners need this team's approval. `agreed` are the names for which this team needs no
+    approval, from any issuer.
     """
 
     names: tuple[str, ...] = ()  # patterns, as tokens have them
@@ -22,7 +22,7 @@ class Team:
     most_certificates: int = 0
     orders_a_week: int = 0
     groups: tuple[str, ...] = ()
-    contact: str = ""  # where people reach it, for whoever needs its word
+    contact: str = ""  # shown to people who need this team's approval
     guards: tuple[str, ...] = ()  # patterns
     agreed: tuple[str, ...] = ()
 
@@ -38,15 +38,3 @@ class Team:
     def has_a_say(self, name: str) -> bool:
         """Return True if the team protects a name, or any name that a wildcard certificate is valid for."""
         return overlaps(name, self.guards)
-
-
-class Asked(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A name for which an owner needs somebody's word: who has asked, when (Unix milliseconds), and who has said no.
-
-    `person` is who has made the token that asked.
-    """
-
-    by: str
-    at: int
-    refused_by: str = ""
-    person: str = ""

@@ -27,6 +27,7 @@ from acme_manager.domain.titles import of_certificate, title_of
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
     AcmeManagerError,
+    ApprovalPending,
     CertificateNotFound,
     Denied,
     InvalidRequest,
@@ -39,7 +40,8 @@ from acme_manager.services.catalogue.views import CatalogueEntry, Timeline
 from acme_manager.services.certificates.versions import CertificateVersion, distinct
 from acme_manager.storage.records import in_time
 from acme_manager.structure import together
-from acme_manager.web.certificate_changes import certificate_at, id_of, note, request_again
+from acme_manager.web.approvals import rows_for, visible_queue
+from acme_manager.web.certificate_changes import certificate_at, existing, id_of, note, request_again
 from acme_manager.web.certificates import effective_challenge
 from acme_manager.web.forms import Form, form_page, submitted
 from acme_manager.web.guides import guides
@@ -79,6 +81,9 @@ async def certificate() -> Response:
     """Show the page, or return its data to programs."""
     viewer, known = await find_viewer(), services().certificates
     id = wanted(viewer, current_request().args)
+    queued = None if wants_json() or existing(viewer, id) else services().queued_requests.get(id)
+    if queued is not None and queued in visible_queue(viewer):
+        return await page("certificate_queued.html", viewer, queued=queued, rows=rows_for(viewer, queued))
     await wait_for_copy(lambda: known.attempts(id, viewer.read_access) or known.find(id, viewer.read_access))
     attempts: Sequence[Mapping[str, Any]] = ()
     with suppress(CertificateNotFound):
@@ -327,7 +332,11 @@ async def restore(viewer: Viewer, form: Form) -> Response:
     """Take back the deletion of a certificate."""
     id = id_of(form.sent)
     note(viewer, id, Scope.DELETE)
-    stored = await services().removal.restore(id, viewer.acting_for(id.owner))
+    try:
+        stored = await services().removal.restore(id, viewer.acting_for(id.owner))
+    except ApprovalPending as pending:
+        current_request().note_pending_approval(pending, always=True)
+        return go_to("approvals", said="approval-requested")
     return go_to(of_certificate(stored.certificate, said="restored"))
 
 

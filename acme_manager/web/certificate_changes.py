@@ -43,6 +43,7 @@ from acme_manager.domain.titles import address, of_certificate, title_of
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
     AcmeManagerError,
+    ApprovalPending,
     CertificateExists,
     InvalidRequest,
     IssuerRateLimited,
@@ -53,6 +54,7 @@ from acme_manager.services.access.host_access import HostToken, can_request
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.checks import read_names
 from acme_manager.services.certificates.choices import Choices
+from acme_manager.web.approvals import purpose_of, queue_for_approval
 from acme_manager.web.forms import Form, based_on, check_basis, form_page, submitted
 from acme_manager.web.page import go_to, in_plain_words, page, page_or_json, told
 from acme_manager.web.viewer import Viewer
@@ -74,6 +76,7 @@ LABELS: Mapping[str, str] = {
     "labels": "Labels",
     "bundle": "Bundle",
     "reason": "Reason",
+    "purpose": "Purpose",
     "confirm": "Confirmation",
     "serial": "Serial number",
     "whose_key": "Key",
@@ -334,7 +337,12 @@ async def request(viewer: Viewer, form: Form) -> Response:
     if owner not in owners.all() and (complaint := owner_complaint(owner)):
         raise InvalidRequest(f"'owner' {complaint}", "owner")
     owners.check_new(owner, "owner")
-    id = await services().certificates.begin_request(viewer.acting_for(owner), params_of(form))
+    caller, params, purpose = viewer.acting_for(owner), params_of(form), purpose_of(form)
+    try:
+        id = await services().certificates.begin_request(caller, params)
+    except ApprovalPending as pending:
+        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
+    await services().queued_requests.dismiss(id)  # this request replaces one that was queued earlier
     return go_to(of_certificate(id, said="requested"))
 
 
@@ -480,9 +488,13 @@ async def update(viewer: Viewer, form: Form) -> Response:
     params, caller = _params(form, present), viewer.acting_for(present.owner)
     await read_names(params)
     anew = services().certificates.made_otherwise(caller, params)
-    id = await services().certificates.begin_update(
-        caller, params, versions={present.version}, tell=current_request().note_change
-    )
+    purpose = purpose_of(form)
+    try:
+        id = await services().certificates.begin_update(
+            caller, params, versions={present.version}, tell=current_request().note_change
+        )
+    except ApprovalPending as pending:
+        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=present)
     return go_to(of_certificate(id, said="changing" if anew else "changed"))
 
 

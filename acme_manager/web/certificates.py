@@ -25,6 +25,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.row import SORT_KEYS, TRAITS, WEAKNESSES
 from acme_manager.services.catalogue.views import CatalogueEntry, CatalogueQuery
 from acme_manager.services.issuers.issuers import Issuers
+from acme_manager.web.approvals import visible_queue
 from acme_manager.web.login import set_cookie
 from acme_manager.web.operations import quoted
 from acme_manager.web.page import csv_file, page, wants_json
@@ -76,6 +77,7 @@ async def certificates() -> Response:
         "certificates.html",
         viewer,
         found=found,
+        queued=[request for request in visible_queue(viewer) if not request.error],
         query=query,
         wrong=wrong,
         filters=filters,

@@ -20,6 +20,7 @@ from acme_manager.domain.forecast import NEVER, Forecast, Outage
 from acme_manager.domain.notices import Trouble
 from acme_manager.domain.token import Scope
 from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, NotFound, OperationInProgress
+from acme_manager.services.access.approval_alerts import approval_alerts
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.catalogue.views import Day, Overview
 from acme_manager.services.limits.budgets import report
@@ -27,6 +28,7 @@ from acme_manager.services.problems.grouping import Case, CaseGroup, grouped, ho
 from acme_manager.services.problems.troubles import troubles
 from acme_manager.services.problems.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.structure import together
+from acme_manager.web.approvals import visible_requests
 from acme_manager.web.certificate import steps_of
 from acme_manager.web.certificate_changes import form_again, id_of, note, params_of, request_again
 from acme_manager.web.cluster import ClusterState
@@ -68,8 +70,7 @@ async def home() -> Response:
     around += known.tlsa.alerts(viewer.read_access.covers)
     mine = None if viewer.sees_all else viewer.owner.__eq__
     around += [replace(one, until=None) for one in strangers(known.sightings.news(mine), overview.at)]
-    around += known.teams.approvals.troubles(mine) if viewer.oversees or viewer.leads else ()
-    around += known.teams.approvals.answers(mine) if mine else ()
+    around += approval_alerts(known.approvals, visible_requests(viewer), mine, overview.at)
     if viewer.oversees:
         around += unrestricted_ca_alerts(known.alerts.base)
     with suppress(NotFound):  # there is no ACME server

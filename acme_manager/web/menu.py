@@ -22,6 +22,7 @@ ABOUT: Mapping[str, str] = {
     "operations": "many-certificates",
     "notifications": "notifications",
     "teams": "teams",
+    "approvals": "approvals",
     "tokens": "api#tokens",
     "acme-clients": "acme-server",
     "audit": "audit",
@@ -46,7 +47,9 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
         system.append(MenuEntry("notifications", "Notifications", "messages mail alerts"))
         system.append(MenuEntry("readiness", "Readiness", "report auditors proof print cyclonedx algorithms 47 days"))
     if viewer.oversees or viewer.leads:
-        system.append(MenuEntry("teams", "Teams", "owners groups limits approve names"))
+        system.append(MenuEntry("teams", "Teams", "owners groups limits quota protected names"))
+    if viewer.may(Scope.READ) and services().approvals.is_in_use():
+        system.append(MenuEntry("approvals", "Approvals", "approve deny withdraw pending requests protected names"))
     if viewer.sees_all or viewer.leads:
         system.append(MenuEntry("tokens", "Tokens", "api access keys"))
     if viewer.oversees and services().settings.config.acme_server.approval:

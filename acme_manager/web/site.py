@@ -15,6 +15,7 @@ from acme_manager.api.tls import Tls
 from acme_manager.services.assembly import Services
 from acme_manager.web import (
     acme_clients,
+    approvals,
     audit,
     certificate,
     certificate_changes,
@@ -65,6 +66,7 @@ PAGES: tuple[Blueprint, ...] = (
     find.routes,
     tokens.routes,
     teams.routes,
+    approvals.routes,
     acme_clients.routes,
     issuers.routes,
     private_ca.routes,

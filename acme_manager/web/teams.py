@@ -1,16 +1,20 @@
-"""`/ui/teams`: what owners may have, who acts for them, and names that wait for a team's word."""
+"""`/ui/teams`: the pages that list, create, edit and delete teams."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import attrs
 from quart import Blueprint, Response
 
-from acme_manager.api.request import services
+from acme_manager.api.request import current_request, services
 from acme_manager.api.teams import change as change_team
-from acme_manager.api.teams import say as answer
-from acme_manager.api.teams import shown
+from acme_manager.api.teams import delete as delete_team
+from acme_manager.api.teams import team_answer
+from acme_manager.domain.approval import Status
 from acme_manager.domain.team import Team
-from acme_manager.domain.times import from_milliseconds
+from acme_manager.errors import Denied, InvalidRequest
+from acme_manager.web.approvals import visible_requests
 from acme_manager.web.forms import Form, based_on, check_basis, form_page, submitted
 from acme_manager.web.page import go_to, page, page_or_json
 from acme_manager.web.viewer import Viewer, find_viewer
@@ -20,77 +24,127 @@ routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
 
 @routes.get("/teams")
 async def teams() -> Response:
-    """Show all teams to administrators, and their own to its members."""
+    """Show all teams to administrators, and their own team to members."""
     viewer = await find_viewer()
     if not viewer.oversees:
         viewer.require_manager(viewer.owner)
-    found = [shown(owner, team) for owner, team in services().teams.all().items() if viewer.sees(owner)]
-    known = services().teams.approvals.questions(refused=True)
-    open_to = [one for one in known if viewer.oversees or viewer.owner in one.of]
-    purpose_of = services().tokens.purpose_of
-    questions = [(one, purpose_of(one.asked.by) or one.asked.by, from_milliseconds(one.asked.at)) for one in open_to]
-    told = any(one.teams for one in services().settings.common.notifications)
-    return await page_or_json("teams.html", viewer, found, teams=found, questions=questions, told=told)
+    visible = [team_answer(owner, team) for owner, team in services().teams.all().items() if viewer.sees(owner)]
+    return await page_or_json(
+        "teams.html",
+        viewer,
+        visible,
+        teams=visible,
+        approved=[request for request in visible_requests(viewer) if request.status is Status.APPROVED],
+        notifies_teams=any(receiver.teams for receiver in services().settings.common.notifications),
+    )
 
 
 @form_page(routes, "team", admin=True, kept=True)
 async def form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show the form for a team, filled in with its settings."""
-    owner, present = _present(form)
-    if error is None and "names" not in form.fields:
-        form = present
-    form = based_on(form, present, error)
-    owners = sorted(services().owners.all())
-    return await page("team_form.html", viewer, owner=owner, owners=owners, typed=form, failure=error)
+    """Show the form for a new team, or for the existing team `owner`."""
+    owner = _owner(form)
+    edited = form.sent.get("edited", "")
+    is_first_visit = error is None and "names" not in form.fields
+    if is_first_visit and owner in services().teams.all():
+        edited = owner
+    team = services().teams.all().get(edited, Team())
+    present = _form_of(team)
+    form = based_on(present if is_first_visit else form, present, error)
+    return await page(
+        "team_form.html",
+        viewer,
+        owner=edited or owner,
+        edited=edited,
+        owners=sorted(services().owners.all() - services().teams.all().keys()),
+        issuers=_issuer_choices(team.issuers),
+        configured_issuers=services().settings.issuers,
+        typed=form,
+        failure=error,
+    )
 
 
 @form.submitted("team.change")
 async def change(_viewer: Viewer, form: Form) -> Response:
-    """Set what a team may have."""
-    owner, present = _present(form)
-    check_basis(form, present)
-    await change_team(owner, _team(form))
+    """Create a team, or save the changes to the team `edited`."""
+    owner = _owner(form)
+    edited = form.sent.get("edited", "")
+
+    def update(current: Team) -> Team:
+        if not edited and owner in services().teams.all():
+            raise InvalidRequest("A team with this name exists. Edit that team, or choose another name.", "owner")
+        if edited and edited != owner:
+            raise InvalidRequest("A team can't be renamed. Create a new team, and transfer the certificates.", "owner")
+        if edited:
+            services().teams.get(edited)
+        check_basis(form, _form_of(current))
+        return _team_of(form)
+
+    await change_team(owner, update)
     return go_to("teams", said="team-changed")
 
 
 @submitted(routes, "team-contact", "team.change")
 async def subscribe(viewer: Viewer, form: Form) -> Response:
-    """Set where a team gets messages about what is its own."""
+    """Set the address that receives the team's notifications."""
     viewer.require_manager(viewer.owner)
-    team = services().teams.all().get(viewer.owner, Team())
-    await change_team(viewer.owner, attrs.evolve(team, contact=form["contact"]))
+    if not viewer.leads:
+        raise Denied("only members of a team use this form: as an administrator, edit the team")
+    await change_team(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
     return go_to("teams", said="contact-changed")
 
 
-@submitted(routes, "team-remove", "team.remove", admin=True)
+@form_page(routes, "team-remove", admin=True)
+async def remove_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show what deleting a team would do, and ask for confirmation."""
+    owner = form.sent.get("owner", "")
+    oidc = services().settings.config.ui.oidc
+    return await page(
+        "team_remove.html",
+        viewer,
+        team=team_answer(owner, services().teams.get(owner)),
+        tokens=services().team_deletion.tokens_of(owner),
+        approvals=len(services().approvals.all(owner)),
+        configured_groups=[entry.group for entry in (oidc.owners if oidc else ()) if entry.owner == owner],
+        revoke_tokens=error is None or form.ticked("revoke_tokens"),
+        failure=error,
+    )
+
+
+@remove_page.submitted("team.remove")
 async def remove(_viewer: Viewer, form: Form) -> Response:
-    """Lift the limits of a team."""
-    await change_team(form.sent.get("owner", ""), None)
-    return go_to("teams", said="team-removed")
+    """Delete a team whose name was typed."""
+    owner = form.sent.get("owner", "")
+    current_request().audited = owner
+    form.require_typed(owner)
+    revoke_tokens = form.ticked("revoke_tokens")
+    await delete_team(owner, revoke_tokens=revoke_tokens)
+    return go_to("teams", said="team-removed-with-tokens" if revoke_tokens else "team-removed")
 
 
-@submitted(routes, "team-answer", "team.answer")
-async def say(viewer: Viewer, form: Form) -> Response:
-    """Agree to a name that another owner has asked for, or refuse it."""
-    viewer.require_manager(viewer.owner)
-    owner, agree = form.sent.get("owner", ""), form["agree"] == "yes"
-    await answer(owner, form["name"], agree=agree, team="" if viewer.admin else viewer.owner)
-    return go_to("teams", said="agreed" if agree else "refused")
+def _owner(form: Form) -> str:
+    return services().owners.meant_by(form.sent.get("owner", ""))
 
 
-def _present(form: Form) -> tuple[str, Form]:
-    """Return the owner that a form is about, and the form with what that may have now."""
-    owner = services().owners.meant_by(form.sent.get("owner", ""))
-    team = attrs.asdict(services().teams.all().get(owner, Team()))
-    texts = {name: " ".join(it) if isinstance(it, tuple) else str(it or "") for name, it in team.items()}
-    return owner, Form({name: (text,) for name, text in texts.items()} | {"groups": ("\n".join(team["groups"]),)})
+def _issuer_choices(patterns: Sequence[str]) -> Sequence[str]:
+    """Return the configured issuers, followed by the team's other patterns, which saving the form must not drop."""
+    return list(dict.fromkeys([*services().settings.issuers, *patterns]))
 
 
-def _team(form: Form) -> Team:
-    """Return what somebody has typed."""
+def _form_of(team: Team) -> Form:
+    """Return the form filled in with a team's settings."""
+    fields = {}
+    for name, value in attrs.asdict(team).items():
+        text = " ".join(value) if isinstance(value, tuple) else str(value or "")
+        fields[name] = (text,)
+    checked_issuers = tuple(issuer for issuer in _issuer_choices(team.issuers) if issuer in team.issuers)
+    return Form({**fields, "groups": ("\n".join(team.groups),), "issuers": checked_issuers or ("",)})
+
+
+def _team_of(form: Form) -> Team:
+    """Return the settings in a submitted form."""
     return Team(
         names=form.words("names"),
-        issuers=form.words("issuers"),
+        issuers=form.all("issuers"),
         most_certificates=form.number("most_certificates"),
         orders_a_week=form.number("orders_a_week"),
         groups=tuple(filter(None, map(str.strip, form["groups"].splitlines()))),

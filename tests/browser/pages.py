@@ -18,6 +18,7 @@ SHOP = {"owner": "alice", "issuer": "pebble", "domain": "www.example.test"}
 OTHER_NAMES = ("shop.example.test", "xn--bcher-kva.example.test")
 NOWHERE = {"owner": "alice", "issuer": "pebble", "domain": "www.nowhere.example"}  # no server has this zone
 
+PROTECTED = "pay.example.test"
 STRANGER = made("old.example.test", "old.example.test", by="Old CA")
 
 
@@ -59,6 +60,10 @@ async def furnish(stage: Stage) -> Furniture:
         let_in = (await client.post("/api/v1/token", json=machine)).raise_for_status().json()
         operation = await client.post("/api/v1/operations/replace", json={"owners": ["alice"]})
         assert operation.status_code == httpx.codes.ACCEPTED, operation.text
+        (await client.put("/api/v1/team/pay", json={"protected_names": [PROTECTED]})).raise_for_status()
+    async with stage.node.client() as client:
+        approval = {"issuer": "pebble", "domain": PROTECTED, "purpose": "New checkout"}
+        (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
     return Furniture(token_id=made["id"], machine_id=let_in["id"])
 
 
@@ -79,8 +84,11 @@ def of_administrator(furniture: Furniture) -> dict[str, str]:
         "tokens": "tokens",
         "no token": "tokens?q=nobody",
         "teams": "teams",
+        "approvals": "approvals",
         "readiness": "readiness",
-        "team": "team?owner=alice",
+        "team": "team?owner=pay",
+        "new team": "team",
+        "team-remove": "team-remove?owner=pay",
         "operations": "operations",
         "operation": "operation?id=1",
         "operation-abort": "operation-abort?id=1",

@@ -10,10 +10,12 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.session import short_hash
 from acme_manager.domain.throttle import Throttle
 from acme_manager.oidc.providers import OpenIdProviders
-from acme_manager.services.access.approvals import ASKED, Approvals
+from acme_manager.services.access.approval_store import LEGACY_PREFIX
+from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.host_codes import HostCodes, HostTokens
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.access.sessions import Sessions
+from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import Teams
 from acme_manager.services.access.tokens import TokenExpiry, Tokens
 from acme_manager.services.audit.log import Audit
@@ -33,6 +35,7 @@ class AccessServices:
     owners: Owners
     approvals: Approvals
     teams: Teams
+    team_deletion: TeamDeletion
     tokens: Tokens
     wrong_api_keys: Throttle
     sessions: Sessions
@@ -75,6 +78,7 @@ def make_access(base: Base, audit: Audit) -> AccessServices:
     owners = Owners(state, settings)
     context.solvers.twins = owners.twins
     teams, tokens = Teams(base, owners), Tokens(base, owners)
+    approvals = Approvals(base, teams)
     sessions = Sessions(base, tokens)
     expiry = TokenExpiry(tokens, ring, context.registry, audit)
     host_tokens = HostTokens(base=base, tokens=tokens)
@@ -85,12 +89,14 @@ def make_access(base: Base, audit: Audit) -> AccessServices:
     duties.always.every(context.flags.check_token_interval, "token expiry", expiry.look)
     duties.leading.every(_KEYS_INTERVAL, "API keys", api_keys.run_once)
     duties.leading.every(_HOSTS_INTERVAL, "tokens of hosts", host_tokens.run_once)
-    duties.upkeep += (sessions.ended.forget, teams.approvals.tidy)
-    duties.kept.append(ASKED)
+    duties.upkeep += (sessions.ended.forget, approvals.remove_expired)
+    duties.loaders.append(approvals.load)
+    duties.kept.append(LEGACY_PREFIX)
     invitations = Invitations(storage=storage, clock=clock, prefix=base.prefix)
     return AccessServices(
         owners=owners,
-        approvals=teams.approvals,
+        approvals=approvals,
+        team_deletion=TeamDeletion(teams=teams, tokens=tokens, approvals=approvals),
         teams=teams,
         tokens=tokens,
         wrong_api_keys=Throttle(),

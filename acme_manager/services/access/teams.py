@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 import trio
@@ -10,12 +10,12 @@ import trio
 from acme_manager.config.ui import OidcConfig, rights_of
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import OWNER, RESERVED
-from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern
+from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern, matches
+from acme_manager.domain.request import listed
 from acme_manager.domain.session import Identity, LoginRights
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.team import Team
-from acme_manager.errors import Conflict, LoginDenied, NotFound
-from acme_manager.services.access.approvals import Approvals
+from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.base import Base
 from acme_manager.services.certificates.checks import Complaints
@@ -29,9 +29,6 @@ class Teams:
 
     base: Base
     owners: Owners
-    approvals: Approvals = attrs.field(
-        default=attrs.Factory(lambda self: Approvals(self.base, self.change), takes_self=True), init=False
-    )
     _turn: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     @property
@@ -60,6 +57,13 @@ class Teams:
         self.base.state.require_loaded()
         return dict(self.base.state.teams.items())
 
+    def get(self, owner: str) -> Team:
+        """Return a team. Raises NotFound, StillStarting."""
+        team = self.all().get(owner)
+        if team is None:
+            raise NotFound(f"there is no team '{owner}': it may have been deleted")
+        return team
+
     def rights_of(self, person: Identity, config: OidcConfig) -> LoginRights:
         """Return what a person may do. Raises LoginDenied, and StillStarting if a team may be missing yet."""
         try:
@@ -77,17 +81,27 @@ class Teams:
         if self.base.ring.format() < formats.TEAMS:
             raise Conflict("teams have to wait until every node runs this version")
         async with self._turn:
-            team = change(self.base.state.team(owner)).normalized()
+            current = self.base.state.team(owner)
+            team = change(current).normalized()
             _check(owner, team)
+            self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
             if owner not in self.owners.all():
                 self.owners.check_new(owner, "owner")
             await self._records.put(team, owner)
             self.base.state.teams.publish(owner, team)
 
+    def _check_issuers_exist(self, patterns: Sequence[str]) -> None:
+        configured = list(self.base.context.settings.issuers)
+        for pattern in patterns:
+            if not any(matches(issuer, (pattern,)) for issuer in configured):
+                raise InvalidRequest(
+                    f"invalid 'issuers' parameter: '{pattern}' matches no issuer. Choose from: {listed(configured)}",
+                    "issuers",
+                )
+
     async def remove(self, owner: str) -> None:
-        """Lift all limits of an owner, whose certificates and tokens stay. Raises NotFound, and as `put` does."""
-        if self.base.state.teams.get(owner) is None:
-            raise NotFound(f"'{owner}' is no team")
+        """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound, and what `put` raises."""
+        self.get(owner)
         async with self._turn:
             await self._records.forget(owner)
             self.base.state.teams.withdraw(owner)
@@ -107,5 +121,5 @@ def _check(owner: str, team: Team) -> None:
         complaints.collect(check_issuer_pattern, pattern, "issuers")
     for field in ("most_certificates", "orders_a_week"):
         if getattr(team, field) < 0:
-            complaints.add(field, f"'{field}' must be a whole number in digits; 0 is no limit")
+            complaints.add(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
     complaints.raise_if_any()

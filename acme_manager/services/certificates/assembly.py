@@ -13,6 +13,7 @@ from acme_manager.services.certificates.actions import Certificates, ClientOrder
 from acme_manager.services.certificates.choices import RequestChoices
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.pasted_keys import PastedKeys
+from acme_manager.services.certificates.queued_requests import QueuedRequests
 from acme_manager.services.certificates.removal import Removal
 from acme_manager.services.certificates.revocation import Revocations, Revoker, Unrevoked
 from acme_manager.services.certificates.shared_names import SharedNames
@@ -34,6 +35,7 @@ class CertificateServices:
     client_orders: ClientOrders
     request_choices: RequestChoices
     pasted_keys: PastedKeys
+    queued_requests: QueuedRequests
     shared_names: SharedNames
 
 
@@ -65,6 +67,9 @@ def make_certificates(
     removal = Removal(base=base, certificates=certificates, issuing=issuing)
     leading.every(_INTERVAL, "deletions", removal.finish_deletions)
     leading.every(_INTERVAL, "cut-off revocations", removal.finish_revocations)
+    queued_requests = QueuedRequests(base, access.approvals, certificates, access.sessions, audit)
+    base.duties.loaders.append(queued_requests.load)
+    leading.every(_INTERVAL, "approvals", queued_requests.run_once, access.approvals.changed)
     return CertificateServices(
         authorization=authorization,
         certificates=certificates,
@@ -74,5 +79,6 @@ def make_certificates(
             base=base, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=context.solvers
         ),
         pasted_keys=pasted_keys,
+        queued_requests=queued_requests,
         shared_names=shared_names,
     )

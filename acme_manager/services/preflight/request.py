@@ -23,7 +23,16 @@ from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.runbook import entry_of
 from acme_manager.domain.token import Token
 from acme_manager.domain.validation import check_csr_for_private_ca
-from acme_manager.errors import IN_FILE, AcmeManagerError, Denied, InvalidRequest, PrivateCaFault, Rejected, Unavailable
+from acme_manager.errors import (
+    IN_FILE,
+    AcmeManagerError,
+    ApprovalRequired,
+    Denied,
+    InvalidRequest,
+    PrivateCaFault,
+    Rejected,
+    Unavailable,
+)
 from acme_manager.ports import IssuerFacts
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates.checks import check_days, check_key, check_name
@@ -126,6 +135,9 @@ def complaints(check: str, function: Callable[..., object], *args: object) -> li
         function(*args)
     except InvalidRequest as error:
         return [Finding(check=check, ok=False, detail=one.message) for one in error.complaints]
+    except ApprovalRequired as error:
+        remedy = "submit the request to ask for approval, unless the page Approvals already lists it"
+        return [Finding(check="approval", ok=False, detail=str(error), remedy=remedy)]
     except (Rejected, Denied) as error:
         return [Finding(check=check, ok=False, detail=str(error))]
     return []

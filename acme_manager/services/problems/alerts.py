@@ -20,8 +20,9 @@ from acme_manager.domain.operation import Operation, OperationState
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.titles import address, of_certificate
 from acme_manager.domain.token import Token, beginning_of, end_of, ends_soon
+from acme_manager.services.access.approval_alerts import approval_alerts
+from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.assembly import AccessServices
-from acme_manager.services.access.teams import Teams
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.assembly import ActivityServices
 from acme_manager.services.activity.fetches import Fetches
@@ -91,7 +92,7 @@ class Alerts:
     shared_names: SharedNames
     tlsa: TlsaMonitor
     sightings: Sightings
-    teams: Teams
+    approvals: Approvals
     fetches: Fetches
 
     async def look(self) -> Snapshot:
@@ -111,8 +112,8 @@ class Alerts:
         found = [*_hosts(seen.hosts, mine, seen.forecast), *self._tokens(seen, mine)]
         found += self.tlsa.alerts(lambda certificate: mine is None or mine(certificate.owner))
         found += self.shared_names.troubles(lambda key: mine is None or mine(key.partition("/")[0]))
-        found += [*strangers(self.sightings.news(mine), seen.overview.at), *self.teams.approvals.troubles(mine)]
-        found += self.teams.approvals.answers(mine) if mine else ()
+        found += strangers(self.sightings.news(mine), seen.overview.at)
+        found += approval_alerts(self.approvals, self.approvals.all(), mine, seen.overview.at)
         if mine is None:
             around = troubles(self.around, report(self.budgets), all=True, admin=True)
             elsewhere = _PASSING | {PLAIN} | {one.key for one in own_troubles(self.around)}
@@ -306,7 +307,7 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         shared_names=shared_names,
         tlsa=tlsa,
         sightings=activity.sightings,
-        teams=access.teams,
+        approvals=access.approvals,
         fetches=activity.fetches,
     )
     return ProblemServices(surroundings=surroundings, alerts=alerts, forecasts=forecasts)

@@ -22,6 +22,7 @@ from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.api.capacity import Capacity
 from acme_manager.config.model import AcmeServerConfig, Common
 from acme_manager.domain import formats
+from acme_manager.domain.approval import Participant
 from acme_manager.domain.budget import WantedOrder
 from acme_manager.domain.encoded import b64
 from acme_manager.domain.keys import KeyType, make_key, parse_csr
@@ -55,15 +56,16 @@ async def test_a_name_that_the_token_may_not_have_is_named() -> None:
         assert "Replay-Nonce" in answer.headers
 
 
-async def test_a_client_is_told_whose_word_a_name_needs_and_gets_it_once_that_is_given() -> None:
+async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
     async with open_house() as house:
         client, teams = await house.registered(), house.world.services.teams
         await teams.put("security", Team(guards=("pay.example.com",), contact="security@example.com"))
         answer, problem = await client.order("pay.example.com")
         assert (answer.status_code, kind(problem)) == (403, "rejectedIdentifier")
-        assert "needs the word of 'security' (security@example.com)" in problem["detail"]
-        (question,) = teams.questions()
-        await teams.answer(question.owner, question.name, agree=True, by="sam", team="security")
+        assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
+        approvals = house.world.services.approvals
+        (request,) = approvals.all()
+        await approvals.approve(request.id, Participant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")
         assert order["status"] == "valid"
         await teams.put("alice", Team(names=("*.shop.example",), most_certificates=1))  # what it has stays

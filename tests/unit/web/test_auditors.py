@@ -20,7 +20,7 @@ FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
     *("token-rotate", "host-lock-out"),
     *("private-ca", "root-retire"),
-    *("operation-new", "operation-abort", "team"),
+    *("operation-new", "operation-abort", "team", "team-remove"),
 }
 
 

@@ -8,14 +8,13 @@ from contextlib import asynccontextmanager
 import attrs
 import pytest
 
-from acme_manager.config.model import ApiKey, Receiver
+from acme_manager.config.model import Receiver
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import hash_secret
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import token_wish
-from tests.unit.web.browser import Browser, Form, Page, administrator, owner
+from tests.unit.web.browser import Form, administrator
 from tests.unit.web.test_login_oidc import OIDC, Desk, open_desk
 
 GROUP = "web-team"  # of whoever logs in at that provider
@@ -88,45 +87,6 @@ async def test_somebody_in_two_teams_changes_between_them() -> None:
         assert [one.username for one in desk.api.services.tokens.list()] == ["blog"]
 
 
-async def test_a_member_answers_for_names_that_the_team_guards() -> None:
-    async with member(Team(groups=(GROUP,), guards=("*.pay.example",))) as desk:
-        admin = await administrator(desk.api)
-        await desk.api.services.tokens.create(token_wish(username="blog"))
-        asked = await _request(admin, "a.pay.example")
-        assert "needs the word of 'shop'" in asked.said
-        waits, alerts = "blog waits for your word on a.pay.example", desk.api.services.alerts
-        assert waits in (await desk.browser.get()).text
-        for one_of, told in ("shop", [waits]), ("blog", []):
-            found = alerts.of(await alerts.look(), one_of.__eq__).values()
-            assert [one.title for one in found if one.page == "teams"] == told
-        page = await desk.browser.get("teams")
-        assert "a.pay.example for blog" in page.text
-        assert len(page.root.all("form", action="team-answer")) == 2
-        answer = {"form_token": page.form("logout").values["form_token"], "owner": "blog", "name": "a.pay.example"}
-        assert (await desk.browser.post("team-answer", answer)).goes_to == "teams?said=refused"
-        page = await desk.browser.get("teams")  # it was the wrong button
-        assert ("refused by alice" in page.text, len(page.root.all("form", action="team-answer"))) == (True, 1)
-        assert (await desk.browser.post("team-answer", answer | {"agree": "yes"})).goes_to == "teams?said=agreed"
-        assert waits not in (await desk.browser.get()).text
-        blog = await owner(desk.api, username="blog")
-        assert "blog may have a.pay.example: request it again" in (await blog.get()).text
-        assert (await _request(admin, "a.pay.example")).goes_to.startswith("certificate?")
-
-
-async def test_one_administrator_answers_what_another_has_asked_and_not_themselves() -> None:
-    async with open_api() as api:
-        keys = tuple(ApiKey(hash=hash_secret(name), purpose=name) for name in ("Anna", "Ben"))
-        settings = api.services.settings
-        settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
-        await api.services.teams.put("security", Team(guards=("*.pay.example",)))
-        await _request(await Browser(api).log_in("Anna"), "a.pay.example")
-        for name, status in (("Anna", 409), ("Ben", 303)):
-            page = await (browser := await Browser(api).log_in(name)).get("teams")
-            assert "asked by Anna" in page.text
-            agree = next(form for one in page.root.all("form") if "agree" in (form := Form.read(one)).values)
-            assert (await browser.submit(agree)).status == status
-
-
 @pytest.mark.parametrize("asks_with", ["session", "token"])
 async def test_whoever_asks_can_t_answer_for_their_other_team_with_a_token_of_it(asks_with: str) -> None:
     async with member() as desk:
@@ -145,16 +105,11 @@ async def test_whoever_asks_can_t_answer_for_their_other_team_with_a_token_of_it
         else:
             await desk.browser.submit((await desk.browser.get()).form("login-owner"), owner="shop")
             form = (await desk.browser.get("certificate-request")).form("certificate-request")
-            told = (await desk.browser.submit(form, **wanted)).said
-        assert "needs the word of 'security'" in told
+            told = (await desk.browser.follow(await desk.browser.submit(form, **wanted))).text
+        assert "pending approval" in told.lower()
         answer = {"owner": "shop", "name": "a.pay.example", "agree": True}
         refused = await client.post("/api/v1/question", json=answer, headers=callers["security"])
-        assert (refused.status_code, "somebody else has to answer" in await refused.get_data(True)) == (409, True)
-
-
-async def _request(admin: Browser, domain: str) -> Page:
-    form = (await admin.get("certificate-request")).form("certificate-request")
-    return await admin.submit(form, owner="blog", issuer="test", domain=domain)
+        assert (refused.status_code, "your own request" in await refused.get_data(True)) == (409, True)
 
 
 async def test_members_say_where_messages_about_their_own_things_go() -> None:
@@ -188,16 +143,33 @@ async def test_an_administrator_makes_changes_and_ends_a_team() -> None:
         }
         again = (await admin.get("team?owner=shop")).form("team")
         assert again.values["groups"] == "Web Team\nothers"
-        page = await admin.get("teams")
-        await admin.submit(page.form("team-remove"))
-        assert not desk.api.services.teams.all()
+        assert "can't be renamed" in (await admin.submit(again, owner="store")).wrong()["owner"]
+        assert "A team with this name exists" in (await admin.submit(form, owner="shop")).wrong()["owner"]
+        assert list(desk.api.services.teams.all()) == ["shop"]
+
+        await desk.api.services.tokens.create(token_wish(username="shop"))
+        page = await admin.get("team-remove?owner=shop")
+        assert "Members of Web Team, others lose access" in page.text
+        assert "typed" in (await admin.submit(page.form("team-remove"), typed="shp")).wrong()
+        assert desk.api.services.tokens.list()
+        await admin.submit(page.form("team-remove"), typed="shop")
+        assert (desk.api.services.teams.all(), desk.api.services.tokens.list()) == ({}, [])
+        assert (await admin.submit(again)).status == 404  # a form that was still open doesn't bring the team back
 
 
-@pytest.mark.parametrize("address", ["team?owner=shop", "team"])
-async def test_a_form_undoes_nothing_that_others_have_set_meanwhile(address: str) -> None:
+async def test_saving_the_form_keeps_issuer_patterns() -> None:
+    async with open_api() as api:
+        await api.services.teams.put("shop", Team(issuers=("te*", "bare")))
+        admin = await administrator(api)
+        await admin.submit((await admin.get("team?owner=shop")).form("team"), contact="shop@example.com")
+        assert api.services.teams.get("shop") == Team(issuers=("bare", "te*"), contact="shop@example.com")
+
+
+async def test_a_form_undoes_nothing_that_others_have_set_meanwhile() -> None:
     async with open_desk(BARE) as desk:
         admin, teams = await administrator(desk.api), desk.api.services.teams
-        form = (await admin.get(address)).form("team")
+        await teams.put("shop", Team())
+        form = (await admin.get("team?owner=shop")).form("team")
         await teams.put("shop", Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",)))
         page = await admin.submit(form, owner="shop", orders_a_week="50")
         assert "Contact: was empty, is now shop@example.com" in page.text

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import attrs
@@ -17,7 +16,7 @@ from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams, RenewParams
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
-from acme_manager.errors import CertificateExists, Conflict, InvalidRequest, NameNotAllowed, NotFound, RateLimited
+from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, open_world, token_wish, wish
@@ -120,57 +119,6 @@ async def test_no_chain_of_tokens_widens_what_a_team_may_have() -> None:
         got = world.state.certificates.of("alice")
         assert {one.issuer for one in got} == {"test"}
         assert {one.domain for one in got} == {"a.shop.example", "*.shop.example", "x.y.shop.example"}
-
-
-async def test_a_name_waits_for_the_word_of_its_team_and_then_never_again() -> None:
-    async with open_world() as world:
-        teams = world.services.teams
-        await teams.put("security", Team(guards=("*.pay.example", "login.example"), contact="sec@example"))
-        for name in ("a.pay.example", "*.pay.example", "*.example"):
-            with pytest.raises(NameNotAllowed, match=r"needs the word of 'security' \(sec@example\)"):
-                await world.certificates.request(ALICE, wish(domain=name, dns_challenge="dns"))
-        await world.certificates.request(attrs.evolve(ALICE, username="security"), wish(domain="b.pay.example"))
-        assert {(one.owner, one.name, one.asked.by) for one in teams.approvals.questions()} == {
-            ("alice", name, "t-alice") for name in ("a.pay.example", "*.pay.example", "*.example")
-        }
-        with pytest.raises(Conflict, match="somebody else has to answer"):
-            await teams.approvals.answer("alice", "a.pay.example", agree=True, by="t-alice")
-        with pytest.raises(NotFound):
-            await teams.approvals.answer("alice", "a.pay.example", agree=True, by="eve", team="bob")
-        await teams.approvals.answer("alice", "a.pay.example", agree=True, by="sam", team="security")
-        with pytest.raises(NotFound):  # from a page that still shows the question
-            await teams.approvals.answer("alice", "a.pay.example", agree=False, by="an administrator")
-        await teams.approvals.answer("alice", "*.example", agree=False, by="oidc sam", team="security")
-        refused = "alice may not have *.example, says sam"
-        assert {one.title for one in teams.approvals.answers("alice".__eq__)} == {
-            "alice may have a.pay.example: request it again",
-            refused,
-        }
-        assert [*teams.approvals.answers("security".__eq__)] == []
-        await world.certificates.request(ALICE, wish(domain="a.pay.example"))
-        assert [one.title for one in teams.approvals.answers("alice".__eq__)] == [refused]
-        with pytest.raises(NameNotAllowed, match=r"sam has refused '\*\.example' to 'alice'"):
-            await world.certificates.request(ALICE, wish(domain="*.example", dns_challenge="dns"))
-        await teams.put("security", Team(contact="sec@example"))  # which guards nothing any more
-        assert {one.title for one in teams.approvals.answers("alice".__eq__)} == {
-            f"alice may have {name}: request it again" for name in ("*.example", "*.pay.example")
-        }
-        await teams.put("alice", Team())  # whoever changes the team anew takes the word away, but nothing that exists
-        await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="a.pay.example"))
-
-
-async def test_answers_that_come_at_once_all_count() -> None:
-    async with open_world() as world, trio.open_nursery() as nursery:
-        teams, names = world.services.teams, [f"{one}.pay.example" for one in "abc"]
-        await teams.put("security", Team(guards=("*.pay.example",)))
-        for name in names:
-            with pytest.raises(NameNotAllowed):
-                await world.certificates.request(ALICE, wish(domain=name))
-        for name in names:
-            nursery.start_soon(partial(teams.approvals.answer, "alice", name, agree=True, by="sam", team="security"))
-        nursery.start_soon(partial(teams.change, "alice", lambda it: attrs.evolve(it, contact="alice@example")))
-        await trio.testing.wait_all_tasks_blocked()
-        assert (sorted(teams.all()["alice"].agreed), teams.all()["alice"].contact) == (names, "alice@example")
 
 
 async def test_teams_outlive_the_cluster() -> None:

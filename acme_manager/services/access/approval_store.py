@@ -1,0 +1,160 @@
+"""Stores approval requests, in the current format and in that of earlier releases.
+
+Earlier releases recorded no issuer. Their open requests are `LegacyEntry` values in the shared map, and their approvals
+are the names in `Team.agreed`. Both appear here as requests for `ALL_ISSUERS`. Such requests are also written in the
+old format, so approvals keep working while a cluster has nodes of an earlier release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.domain.approval import ALL_ISSUERS, ApprovalRequest, Status, approval_id
+from acme_manager.domain.certificate import OWNER
+from acme_manager.domain.team import Team
+from acme_manager.services.access.teams import Teams
+from acme_manager.services.base import Base
+from acme_manager.services.shared import Entries
+from acme_manager.services.stored_entries import StoredEntries
+from acme_manager.storage import keys
+
+PREFIX = "approval/"
+LEGACY_PREFIX = "asked/"
+
+
+class LegacyEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request as format 16 shares it, by `<owner>/<name>`. Earlier releases ignore `request`, and may drop it."""
+
+    by: str
+    at: int
+    refused_by: str = ""
+    person: str = ""  # the person who created the token `by`
+    request: ApprovalRequest | None = None
+
+
+class ApprovalStore:
+    """Reads and writes approval requests. Methods that write raise what `StoredEntries` and `Teams.change` raise."""
+
+    def __init__(self, base: Base, teams: Teams) -> None:
+        self._state = base.state
+        self._teams = teams
+        self._current = StoredEntries(base, keys.APPROVAL, PREFIX, ApprovalRequest, _key_of)
+        self._legacy = Entries(base.ring, LEGACY_PREFIX, LegacyEntry)
+
+    def protecting_teams(self, owner: str, name: str) -> Sequence[str]:
+        """Return the other teams that protect a name. The server's own certificates need no approval."""
+        if owner == OWNER:
+            return []
+        teams = self._state.teams.items()
+        return sorted(other for other, team in teams if other != owner and team.guards and team.has_a_say(name))
+
+    def get(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
+        """Return the request for exactly this issuer, as it was last written."""
+        if issuer == ALL_ISSUERS:
+            return self._read_legacy(owner, name)
+        return self._current.get(f"{owner}/{approval_id(owner, issuer, name)}")
+
+    def all(self, owner: str = "") -> Iterator[ApprovalRequest]:
+        """Yield the requests of an owner, or of all owners, in no particular order."""
+        yield from self._current.all(owner)
+        legacy_keys = {key for key, _ in self._legacy.items(f"{owner}/" if owner else "")}
+        for team_name, team in self._state.teams.items():
+            if owner in {"", team_name}:
+                legacy_keys.update(f"{team_name}/{name}" for name in team.agreed)
+        for key in legacy_keys:
+            request = self._read_legacy(*key.split("/", 1))
+            if request is not None:
+                yield request
+
+    def put_pending(self, request: ApprovalRequest) -> None:
+        """Share a pending request without waiting for storage; `flush` stores it. Raises NotLeader, NoQuorum."""
+        if request.issuer == ALL_ISSUERS:
+            self._share_legacy(request)
+            return
+        self._current.put_soon(request)
+        self._remove_legacy(request)  # the request with an issuer replaces it
+
+    async def put(self, request: ApprovalRequest) -> None:
+        """Store a request after a decision."""
+        if request.issuer != ALL_ISSUERS:
+            await self._current.put(request)
+            return
+        await self._set_agreed(request, approved=request.status is Status.APPROVED)
+        if request.status is Status.WITHDRAWN:  # earlier releases would show the entry as pending
+            self._remove_legacy(request)
+        else:
+            self._share_legacy(request)
+
+    async def remove(self, request: ApprovalRequest) -> None:
+        """Remove a request. A name in the team's approved names stays there."""
+        if request.issuer == ALL_ISSUERS:
+            self._remove_legacy(request)
+        else:
+            await self._current.remove(request)
+
+    async def flush(self) -> None:
+        """Store the pending requests that are only in the shared map."""
+        await self._current.flush()
+
+    async def load(self) -> None:
+        """As a new leader, read the requests from storage."""
+        await self._current.load(_is_unsaved)
+
+    def _read_legacy(self, owner: str, name: str) -> ApprovalRequest | None:
+        entry = self._legacy.get(f"{owner}/{name}")
+        approved = name in self._state.team(owner).agreed
+        if entry is not None and entry.request is not None:
+            was_approved = entry.request.status is Status.APPROVED
+            if was_approved == approved:
+                return entry.request
+            if was_approved:
+                return None  # an administrator has removed the name from the team
+        if entry is None and not approved:
+            return None
+        request = ApprovalRequest(owner=owner, name=name, teams=tuple(self.protecting_teams(owner, name)))
+        if entry is not None:
+            applicants = tuple(filter(None, (entry.by, entry.person)))
+            request = replace(request, requested_by=entry.by, requested_at=entry.at, applicants=applicants)
+        if approved:
+            return request.with_decision(request.teams, Status.APPROVED)
+        if entry is not None and entry.refused_by:
+            return request.with_decision(request.teams, Status.DENIED, by=entry.refused_by, at=entry.at)
+        return request
+
+    def _share_legacy(self, request: ApprovalRequest) -> None:
+        entry = LegacyEntry(
+            by=request.requested_by,
+            at=request.changed_at,
+            refused_by=", ".join(request.decided_by(Status.DENIED)),
+            person=next((person for person in request.applicants if person != request.requested_by), ""),
+            request=request,
+        )
+        self._legacy.put(f"{request.owner}/{request.name}", entry)
+
+    def _remove_legacy(self, request: ApprovalRequest) -> None:
+        key = f"{request.owner}/{request.name}"
+        if self._legacy.text(key) is not None:
+            self._legacy.remove(key)
+
+    async def _set_agreed(self, request: ApprovalRequest, *, approved: bool) -> None:
+        def change(team: Team) -> Team:
+            names = [name for name in team.agreed if name != request.name]
+            if approved:
+                names.append(request.name)
+            return attrs.evolve(team, agreed=tuple(names))
+
+        if approved != (request.name in self._state.team(request.owner).agreed):
+            await self._teams.change(request.owner, change)
+
+
+def _key_of(request: ApprovalRequest) -> str:
+    return f"{request.owner}/{request.id}"
+
+
+def _is_unsaved(shared: ApprovalRequest, stored: ApprovalRequest | None) -> bool:
+    """Only pending requests are shared before they are stored. Decisions reach storage first."""
+    return shared.status is Status.PENDING and (stored is None or shared.requested_at > stored.changed_at)

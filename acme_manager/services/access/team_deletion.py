@@ -1,0 +1,47 @@
+"""Deletes a team, in an order that leaves nobody with more rights if the deletion is cut off."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import attrs
+
+from acme_manager.domain.token import Token
+from acme_manager.errors import TokenNotFound
+from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.teams import Teams
+from acme_manager.services.access.tokens import Tokens
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class TeamDeletion:
+    """Removes a team with its approvals and, on request, its tokens. Certificates stay, and are renewed."""
+
+    teams: Teams
+    tokens: Tokens
+    approvals: Approvals
+
+    def tokens_of(self, owner: str) -> Sequence[Token]:
+        """Return the tokens that would lose the team's limits, including those of hosts and ACME clients."""
+        return [token for token in self.tokens.list() if token.username == owner]
+
+    async def delete(self, owner: str, *, revoke_tokens: bool, on_revoked: Callable[[Token], None]) -> None:
+        """Delete a team. Its record goes last, so its limits apply until then, and a failed deletion can be repeated.
+
+        Raises NotFound, StorageUnavailable, StorageDenied, OutcomeUnknown.
+        """
+        self.teams.get(owner)
+        if revoke_tokens:
+            await self._revoke_tokens(owner, on_revoked)
+        await self.approvals.forget_owner(owner)
+        await self.teams.remove(owner)
+        if revoke_tokens:
+            await self._revoke_tokens(owner, on_revoked)  # a member may have created one meanwhile
+
+    async def _revoke_tokens(self, owner: str, on_revoked: Callable[[Token], None]) -> None:
+        for token in self.tokens_of(owner):
+            try:
+                await self.tokens.revoke(token.id)
+            except TokenNotFound:  # somebody else was faster
+                continue
+            on_revoked(token)

@@ -1,0 +1,230 @@
+"""Certificate requests from the web UI that wait for approval. The leader submits them once they are approved.
+
+Programs repeat their requests themselves; people should not have to fill in the form again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
+
+import attrs
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from acme_manager.domain import formats
+from acme_manager.domain.approval import Status
+from acme_manager.domain.certificate import (
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    certificate_from_json,
+    certificate_to_json,
+)
+from acme_manager.domain.session import Session, session_from_json, session_to_json
+from acme_manager.domain.times import from_milliseconds, milliseconds
+from acme_manager.domain.token import Scope, Token, has_expired, token_from_json, token_to_json
+from acme_manager.errors import (
+    AcmeManagerError,
+    ApprovalPending,
+    Conflict,
+    Denied,
+    MissingScope,
+    OperationInProgress,
+    RateLimited,
+    Unavailable,
+)
+from acme_manager.services.access.approvals import RETENTION, Approvals
+from acme_manager.services.access.sessions import Sessions
+from acme_manager.services.audit.log import Audit
+from acme_manager.services.base import Base
+from acme_manager.services.certificates import changes
+from acme_manager.services.certificates.actions import Certificates
+from acme_manager.services.stored_entries import StoredEntries
+from acme_manager.storage import keys
+
+PREFIX = "queued-request/"
+MAX_QUEUED_REQUESTS_PER_OWNER = 50
+
+
+class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request for a new certificate, or an edit, with what it takes to authorize it again later.
+
+    It has no credentials: only the ID of a stored token, or the rights and the login of a person without one.
+    """
+
+    owner: str
+    params: CertificateParams
+    approval_ids: tuple[str, ...]
+    queued_at: int  # Unix milliseconds
+    caller_id: str
+    rights: dict[str, Any] = {}  # of a person without a stored token, in the form of a token
+    login: dict[str, Any] = {}  # that person's session, without its ID
+    edited: dict[str, Any] = {}  # the certificate before the edit; empty for a new certificate
+    error: str = ""  # why it was refused after approval
+
+    @property
+    def certificate_id(self) -> CertificateId:
+        """The certificate that the request is for."""
+        return CertificateId(self.owner, self.params.issuer, self.params.domain, self.params.name)
+
+    @property
+    def certificate(self) -> Certificate:
+        """The owner, issuer and names of that certificate."""
+        params = self.params
+        return Certificate(
+            owner=self.owner, issuer=params.issuer, domain=params.domain, san=params.san, name=params.name
+        )
+
+    @property
+    def scope(self) -> Scope:
+        """The scope that the request needs."""
+        return Scope.UPDATE if self.edited else Scope.CREATE
+
+
+class QueuedRequests:
+    """All queued requests. Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown."""
+
+    def __init__(
+        self, base: Base, approvals: Approvals, certificates: Certificates, sessions: Sessions, audit: Audit
+    ) -> None:
+        self._base = base
+        self._approvals = approvals
+        self._certificates = certificates
+        self._sessions = sessions
+        self._audit = audit
+        self._entries = StoredEntries(base, keys.QUEUED_REQUEST, PREFIX, QueuedRequest, _key_of)
+        self._lock = trio.Lock()
+
+    def all(self) -> Sequence[QueuedRequest]:
+        """Return all queued requests, oldest first."""
+        return sorted(self._entries.all(), key=lambda queued: queued.queued_at)
+
+    def get(self, certificate_id: CertificateId) -> QueuedRequest | None:
+        """Return the queued request for a certificate, if there is one."""
+        return self._entries.get(_key(certificate_id))
+
+    async def add(
+        self,
+        caller: Token,
+        session: Session | None,
+        params: CertificateParams,
+        approval_ids: Sequence[str],
+        edited: Certificate | None = None,
+    ) -> QueuedRequest | None:
+        """Queue a request in place of an earlier one for the same certificate.
+
+        Return None if the owner's queue is full, or if nodes of an earlier release are running.
+        """
+        queued = QueuedRequest(
+            owner=caller.username,
+            params=params,
+            approval_ids=tuple(approval_ids),
+            queued_at=milliseconds(self._base.clock.now()),
+            caller_id=caller.id,
+            edited=certificate_to_json(edited) if edited is not None else {},
+        )
+        if session is not None and not session.token_id:
+            queued = replace(queued, rights=token_to_json(caller), login=session_to_json(replace(session, id="-")))
+        async with self._lock:
+            others = [other for other in self._entries.all(queued.owner) if _key_of(other) != _key_of(queued)]
+            if self._base.ring.format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
+                return None
+            await self._entries.put(queued)
+        self._approvals.changed.ring()  # the approval may have arrived meanwhile
+        return queued
+
+    async def dismiss(self, certificate_id: CertificateId) -> None:
+        """Remove the queued request for a certificate, if there is one."""
+        async with self._lock:
+            queued = self.get(certificate_id)
+            if queued is not None:
+                await self._entries.remove(queued)
+
+    async def load(self) -> None:
+        """As a new leader, read the queued requests from storage."""
+        async with self._lock:
+            await self._entries.load()
+
+    async def run_once(self) -> None:
+        """As the leader, store new approval requests, and submit the queued requests that are fully approved."""
+        await self._approvals.flush()
+        async with self._lock:
+            for queued in self.all():
+                await self._advance(queued)
+
+    async def _advance(self, queued: QueuedRequest) -> None:
+        by_id = {request.id: request.status for request in self._approvals.all(queued.owner)}
+        statuses = {by_id.get(approval_id) for approval_id in queued.approval_ids}
+        expired = self._base.clock.passed() - from_milliseconds(queued.queued_at) >= RETENTION
+        exists = self._base.state.certificates.get(queued.certificate_id.key) is not None
+        obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted
+        can_be_approved = statuses <= {Status.PENDING, Status.APPROVED, Status.DENIED}  # a denial can be reversed
+        if expired or obsolete or not can_be_approved:
+            await self._entries.remove(queued)
+        elif statuses == {Status.APPROVED} and not queued.error:
+            await self._submit(queued)
+
+    async def _submit(self, queued: QueuedRequest) -> None:
+        try:
+            await self._begin(queued)
+        except (Unavailable, RateLimited, OperationInProgress):
+            return  # the next run tries again
+        except ApprovalPending as pending:  # another team has begun to protect one of the names
+            await self._entries.put(replace(queued, approval_ids=(*queued.approval_ids, *pending.ids)))
+        except AcmeManagerError as error:
+            self._record(queued, HTTPStatus.FORBIDDEN, str(error))
+            await self._entries.put(replace(queued, error=str(error)))
+        else:
+            self._record(queued, HTTPStatus.ACCEPTED)
+            await self._entries.remove(queued)
+
+    async def _begin(self, queued: QueuedRequest) -> None:
+        caller = self._current_caller(queued)
+        if not queued.scope.given_by(caller.scope):
+            raise MissingScope(queued.scope)
+        if not queued.edited:
+            await self._certificates.begin_request(caller, queued.params)
+            return
+        present = self._certificates.present(queued.certificate_id, caller)
+        if any(changes.differences(certificate_from_json(queued.edited), present)):
+            raise Conflict("the certificate was edited while the approval was pending: make your change again")
+        await self._certificates.begin_update(caller, queued.params, versions={present.version})
+
+    def _current_caller(self, queued: QueuedRequest) -> Token:
+        """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""
+        if not queued.login:
+            token = self._base.state.tokens.get(queued.caller_id)
+            if token is None or token.username != queued.owner or has_expired(token, self._base.clock.now()):
+                raise Denied(f"the requester's token {queued.caller_id} has expired or was revoked")
+            return token
+        session = session_from_json(queued.login)
+        if not self._sessions.could_log_in_again(session):
+            raise Denied(f"the access of the requester '{session.name}' has ended or changed")
+        caller = token_from_json(queued.caller_id, queued.rights)
+        grant = self._sessions.granted_to(session).get(queued.owner)
+        if session.admin or grant is None:
+            return caller
+        return attrs.evolve(caller, scope=grant.scope, domains=grant.names)
+
+    def _record(self, queued: QueuedRequest, status: HTTPStatus, error: str = "") -> None:
+        self._audit.note(
+            actor=queued.caller_id if queued.login else f"token {queued.caller_id}",
+            action="certificate.update" if queued.edited else "certificate.request",
+            owner=queued.owner,
+            object=queued.certificate_id.key,
+            status=status.value,
+            error=error,
+            detail="submitted automatically after approval",
+        )
+
+
+def _key(certificate_id: CertificateId) -> str:
+    return f"{certificate_id.owner}/{hashlib.sha256(certificate_id.key.encode()).hexdigest()}"
+
+
+def _key_of(queued: QueuedRequest) -> str:
+    return _key(queued.certificate_id)

@@ -1,0 +1,75 @@
+"""`/api/v1/approvals`, and the older `/api/v1/question`."""
+
+from __future__ import annotations
+
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import Scope
+from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.world import ADMIN, open_api
+
+APPROVALS, QUESTION, CERTIFICATE = "/api/v1/approvals", "/api/v1/question", "/api/v1/certificate"
+NAME = "api.pay.example"
+WANTED = {"issuer": "test", "domain": NAME}
+
+
+async def test_request_is_pending_until_it_is_approved():
+    async with open_api() as api, audited(api):
+        await api.services.teams.put("pay", Team(guards=("*.pay.example",)))
+        shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
+        for _ in range(2):
+            response = await api.client.post(CERTIFICATE, json=WANTED, headers=shop)
+            problem = await response.get_json()
+            assert (response.status_code, problem["type"]) == (403, "/problems/name-not-allowed")
+        (request_id,) = problem["pending_approvals"]
+        response = await api.client.post(APPROVALS, json=WANTED | {"purpose": "Checkout"}, headers=shop)
+        (request,) = await response.get_json()
+        assert request.items() >= {"id": request_id, "status": "pending", "purpose": "Checkout"}.items()
+        assert (request["issuer"], request["teams"]) == ("test", ["pay"])
+        assert await (await api.client.get(f"{APPROVALS}?status=pending", headers=pay)).get_json() == [request]
+        assert (await api.client.post(f"{APPROVALS}/{request_id}/approve", headers=shop)).status_code == 403
+        for action, status in (("deny", "denied"), ("approve", "approved")):
+            assert (await api.client.post(f"{APPROVALS}/{request_id}/{action}", headers=pay)).status_code == 200
+            shown = await (await api.client.get(f"{APPROVALS}/{request_id}", headers=shop)).get_json()
+            assert shown["status"] == shown["decisions"][0]["status"] == status
+        assert await (await api.client.post(APPROVALS, json=WANTED, headers=shop)).get_json() == []
+        assert (await api.client.post(CERTIFICATE, json=WANTED, headers=shop)).status_code == 201
+        assert (await api.client.post(f"{APPROVALS}/{request_id}/withdraw", headers=ADMIN)).status_code == 200
+        assert sorted((entry["action"], entry["status"]) for entry in await entries(api)) == [
+            ("approval.approve", 200),
+            ("approval.approve", 403),
+            ("approval.deny", 200),
+            ("approval.request", 202),
+            ("approval.withdraw", 200),
+            ("certificate.request", 201),
+        ]
+
+
+async def test_invalid_and_unauthorized_requests_are_not_sent():
+    async with open_api() as api:
+        await api.services.teams.put("pay", Team(guards=("*.pay.example",)))
+        shop = api.token(*Scope, username="shop")
+        for change in ({"issuer": "nowhere"}, {"domain": ""}, {"san": "a..b"}, {"purpose": "x" * 301}):
+            assert (await api.client.post(APPROVALS, json=WANTED | change, headers=shop)).status_code == 400
+        restricted = api.token(*Scope, username="blog", domains=("blog.example",))
+        assert (await api.client.post(APPROVALS, json=WANTED, headers=restricted)).status_code == 403
+        assert (await api.client.get(f"{APPROVALS}?status=open", headers=ADMIN)).status_code == 400
+        assert await (await api.client.get(APPROVALS, headers=ADMIN)).get_json() == []
+
+
+async def test_question_routes_keep_working():
+    async with open_api() as api:
+        await api.services.teams.put("pay", Team(guards=("*.pay.example",)))
+        shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
+        await api.client.post(CERTIFICATE, json=WANTED, headers=shop)
+        (question,) = await (await api.client.get(QUESTION, headers=pay)).get_json()
+        assert question.items() >= {"owner": "shop", "name": NAME, "of": ["pay"], "issuer": "test"}.items()
+        assert question["asked_by"]
+        assert question["asked_at"]
+        assert await (await api.client.get(QUESTION, headers=shop)).get_json() == []
+        for route in (QUESTION, APPROVALS):
+            assert (await api.client.get(route, headers=api.token(Scope.UPDATE, username="pay"))).status_code == 403
+        answer = {"owner": "shop", "name": NAME}
+        assert (await api.client.post(QUESTION, json=answer | {"agree": True}, headers=shop)).status_code == 404
+        for agree, status in ((False, "denied"), (True, "approved"), (False, "withdrawn")):
+            assert (await api.client.post(QUESTION, json=answer | {"agree": agree}, headers=pay)).status_code == 204
+            assert [request.status for request in api.services.approvals.all()] == [status]

@@ -1,0 +1,167 @@
+"""Approvals in the web UI: from the preflight check to the certificate that is issued after approval."""
+
+from __future__ import annotations
+
+import attrs
+import pytest
+
+from acme_manager.config.model import ApiKey
+from acme_manager.domain.approval import Participant
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import Scope, hash_secret
+from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.world import open_api
+from tests.unit.services.world import open_world, token_wish
+from tests.unit.web.browser import Browser, administrator, owner
+from tests.unit.web.test_teams import GROUP, member
+
+NAME = "api.pay.example"
+PROTECTING = Team(guards=("*.pay.example",))
+OTHER_ADMIN = Participant(name="Ben (API key)", is_admin=True)
+
+
+async def request_certificate(browser, **fields):
+    form = (await browser.get("certificate-request")).form("certificate-request")
+    return await browser.submit(form, issuer="test", domain=NAME, **fields)
+
+
+async def process_queue(api):
+    await api.services.queued_requests.run_once()
+    await api.settle()
+
+
+async def approve_all(api):
+    for request in api.services.approvals.all():
+        await api.services.approvals.approve(request.id, OTHER_ADMIN)
+    await process_queue(api)
+
+
+def issued_names(api):
+    return [name.value for certificate in api.world.state.certificates.records() for name in certificate.identifiers]
+
+
+async def test_certificate_is_issued_once_it_is_approved():
+    async with member() as desk, audited(desk.api):
+        api, shop = desk.api, desk.browser
+        await api.services.teams.put("pay", PROTECTING)
+        form = (await shop.get("certificate-request")).form("certificate-request")
+        preflight = await shop.post("certificate-check", form.with_({"issuer": "test", "domain": NAME}))
+        assert "protected by the team 'pay'" in preflight.id("approval-required").text
+        assert "to fix first" not in preflight.text
+        assert not api.services.approvals.all()
+        assert "purpose" in (await request_certificate(shop, purpose="x" * 301)).wrong()
+
+        sent = await request_certificate(shop, purpose="<b>Checkout</b>")
+        await process_queue(api)
+        pending = await shop.follow(sent)
+        assert "Pending approval" in pending.root.one("h1").text
+        assert (pending.has_form("approval-withdraw"), pending.has_form("approval-approve")) == (True, False)
+        assert "1 certificate pending approval" in (await shop.get("certificates")).text
+        stranger = await owner(api, *Scope, username="blog")
+        assert NAME not in (await stranger.get("approvals")).text
+
+        pay = await owner(api, *Scope, username="pay")
+        home = await pay.get()
+        assert f"shop requests approval for {NAME}" in home.text
+        assert home.root.one("main").all("a", href="approvals")
+        page = await pay.get("approvals")
+        for fact in (NAME, "<b>Checkout</b>", "test", "alice"):
+            assert fact in page.id("approval-list").text
+        await pay.submit(page.form("approval-deny"))
+        await process_queue(api)
+        assert "Denied" in (await shop.follow(sent)).root.one("h1").text
+        assert issued_names(api) == []
+        await pay.submit((await pay.get("approvals")).form("approval-approve"))
+        await process_queue(api)
+        assert issued_names(api) == [NAME]
+        assert not api.services.queued_requests.all()
+        by_requester = {(it["action"], it["status"]) for it in await entries(api) if it["actor"] == "oidc alice"}
+        assert {("approval.request", 202), ("certificate.request", 202)} <= by_requester
+        await pay.submit((await pay.get("approvals")).form("approval-withdraw"))
+        assert "was withdrawn" in (await shop.get()).text
+
+
+@pytest.mark.parametrize(
+    ("changed_team", "error"),
+    [
+        (Team(groups=("others",)), "the access of the requester 'alice' has ended"),
+        (Team(groups=(GROUP,), names=("*.shop.example",)), f"'shop' may not have {NAME}"),
+    ],
+)
+async def test_request_is_authorized_again_after_approval(changed_team, error):
+    async with member() as desk:
+        api = desk.api
+        await api.services.teams.put("pay", PROTECTING)
+        await request_certificate(desk.browser)
+        await api.services.teams.put("shop", changed_team)
+        await approve_all(api)
+        assert issued_names(api) == []
+        admin = await administrator(api)
+        page = await admin.get("approvals")
+        assert error in page.id("queued").text
+        await admin.submit(page.form("approval-dismiss"))
+        assert not api.services.queued_requests.all()
+
+
+@pytest.mark.parametrize("event", ["token revoked", "request withdrawn", "protecting team deleted"])
+async def test_nothing_is_issued_after(event):
+    async with open_api() as api:
+        await api.services.teams.put("pay", PROTECTING)
+        token, bearer = await api.services.tokens.create(token_wish(username="shop", scope=tuple(Scope)))
+        shop = await Browser(api).log_in(bearer)
+        pending = await shop.follow(await request_certificate(shop))
+        if event == "token revoked":
+            await api.services.tokens.revoke(token.id)
+            await approve_all(api)
+        elif event == "request withdrawn":
+            await shop.submit(pending.form("approval-withdraw"))
+        else:
+            await api.services.teams.remove("pay")
+        await process_queue(api)
+        assert issued_names(api) == []
+        assert all(queued.error for queued in api.services.queued_requests.all())
+
+
+@pytest.mark.parametrize("edited_meanwhile", [False, True])
+async def test_edit_is_applied_after_approval_unless_it_would_undo_another_edit(edited_meanwhile):
+    async with member() as desk:
+        api, shop = desk.api, desk.browser
+        await api.services.teams.put("pay", PROTECTING)
+        form = (await shop.get("certificate-request")).form("certificate-request")
+        await shop.submit(form, issuer="test", domain="shop.example")
+        await api.settle()
+        edit = (await shop.get("certificate-update?owner=shop&issuer=test&domain=shop.example")).form(
+            "certificate-update"
+        )
+        assert (await shop.submit(edit, san=NAME)).goes_to == "approvals?said=approval-queued"
+        await api.services.certificates.renew(api.world.state.certificates.records()[0].id, "due")
+        if edited_meanwhile:
+            await shop.submit(edit, labels="env=prod")
+        await approve_all(api)
+        assert (NAME in issued_names(api)) != edited_meanwhile
+
+
+async def test_queued_request_survives_a_restart():
+    async with open_api() as api:
+        await api.services.teams.put("pay", PROTECTING)
+        await request_certificate(await administrator(api), owner="shop")
+        queued = api.services.queued_requests.all()
+    async with open_world(api.world.storage) as restarted:
+        assert restarted.services.queued_requests.all() == queued != []
+        assert [request.status for request in restarted.services.approvals.all()] == ["pending"]
+
+
+async def test_administrator_approves_the_request_of_another_but_not_their_own():
+    async with open_api() as api:
+        keys = tuple(ApiKey(hash=hash_secret(name), purpose=name) for name in ("Anna", "Ben"))
+        settings = api.services.settings
+        settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, api_keys=keys)))
+        await api.services.teams.put("pay", PROTECTING)
+        anna, ben = await Browser(api).log_in("Anna"), await Browser(api).log_in("Ben")
+        await request_certificate(anna, owner="shop")
+        own = await anna.get("approvals")
+        assert not own.has_form("approval-approve")
+        assert (await anna.post("approval-approve", own.form("approval-withdraw").values)).status == 409
+        await ben.submit((await ben.get("approvals")).form("approval-approve"))
+        await process_queue(api)
+        assert issued_names(api) == [NAME]
