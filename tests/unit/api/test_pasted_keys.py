@@ -21,9 +21,11 @@ from acme_manager.domain.report import Report
 from acme_manager.domain.request import (
     HostParams,
     LabelParams,
+    LockOutParams,
     OperationParams,
     RenewalParams,
     RenewParams,
+    ReplaceKeyParams,
     TokenParams,
 )
 from acme_manager.domain.sighting import Findings
@@ -49,6 +51,8 @@ _BODIES = (
     Team,
     AnswerParams,
     Findings,
+    LockOutParams,
+    ReplaceKeyParams,
 )
 SHAPES = {one.__name__: one for one in _BODIES}
 

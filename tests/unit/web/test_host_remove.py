@@ -58,7 +58,7 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
         assert (await admin.submit(form, typed="bob", machine=chosen)).wrong() == {"typed": "type 'alice' to confirm"}
         assert (await admin.submit(form, typed="alice", machine=f"{chosen}0")).status == 409
         done = await admin.follow(await admin.submit(form, typed="alice", machine=chosen))
-        assert "Removed. To replace a key" in done.said
+        assert "Removed. Its certificates stay valid" in done.said
         assert [await works(api, one) for one in (first, second)] == [True, False]
 
         both = await let_in(api, "b.example", "localhost"), await let_in(api, "a.example", "localhost")
@@ -95,9 +95,8 @@ async def test_a_host_whose_report_an_earlier_release_has_taken_is_found_by_its_
         admin = await administrator(api)
         page = await admin.get("hosts")
         assert not page.root.all(id="unheard")
-        form = (await admin.get(page.id("host-list").one("tbody").one("a", class_="button")["href"])).form(
-            "host-remove"
-        )
+        _lock_out, remove = page.id("host-list").one("tbody").all("a", class_="button")
+        form = (await admin.get(remove["href"])).form("host-remove")
         assert "No hosts yet" in (await admin.follow(await admin.submit(form, typed="alice"))).text
         assert not await works(api, host)
 
