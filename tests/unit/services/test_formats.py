@@ -28,6 +28,7 @@ from tests.unit.services.world import FixedClock, open_world
 _DATA = Path(__file__).parents[2] / "data"
 FIRST_RELEASE = json.loads((_DATA / "first-release.json").read_text())
 FORMAT_6 = json.loads((_DATA / "format-6.json").read_text())
+FORMAT_16 = json.loads((_DATA / "format-16.json").read_text())
 WANTED = Certificate(owner="alice", issuer="test", domain="example.com", san="www.example.com", labels="team=web")
 
 
@@ -95,6 +96,27 @@ async def test_what_a_release_with_format_6_has_stored_is_read_whole_and_written
         )
         assert account is not None
         assert f"tokens/web/{account.token}" in tokens
+
+
+async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> None:
+    identity = identity_from_json(FORMAT_16["certificates/.acme-manager/identity"])
+    assert identity.format == formats.SIGHTINGS
+    async with open_world(await holding(FORMAT_16)) as world:
+        verdict = await world.audit.verify()
+        assert verdict.entries >= 8
+        assert verdict.breaks == ()
+        key = "certificates/shop/private-client/www.shop.example"
+        assert world.state.certificates.get(key.removeprefix("certificates/")).labels == "env=prod"
+        assert stored_to_json(stored_from_json(FORMAT_16[key])).items() <= FORMAT_16[key].items()
+        tokens = {f"tokens/{token.username}/{id}": token for id, token in world.state.tokens.items()}
+        assert len(tokens) == 2
+        for key, token in tokens.items():
+            assert token_to_secret(token) == FORMAT_16[key]
+        shop = world.state.team("shop")
+        assert (shop.names, shop.most_certificates, shop.orders_a_week) == (("*.example",), 5, 50)
+        names = ["approved.pay.example", "pending.pay.example"]
+        for issuer in ("private-client", "private-server"):  # an approval of that release covers every issuer
+            assert world.services.approvals.missing("shop", issuer, names) == {"pending.pay.example": ["pay"]}
 
 
 @pytest.mark.parametrize("format", [formats.FIRST, formats.NEWEST])

@@ -1,0 +1,151 @@
+"""A three-node cluster and an agent of an earlier release are upgraded one by one, and work while versions mix."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+from cryptography import x509
+
+from acme_manager.domain.house_ca import REVOKED
+from tests.fakes import unusual_csr as csrs
+from tests.integration.site import case, eventually, leaf
+from tests.parts.agent import agent_of
+from tests.parts.embedded import open_embedded_cluster
+from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
+from tests.parts.node import AS_ADMINISTRATOR, COMMAND
+from tests.parts.program import PATIENCE
+
+pytestmark = pytest.mark.long
+
+ROOT = Path(__file__).parents[3]
+EARLIER_RELEASE = "4922e806"  # writes format 16
+CERTIFICATE = "/api/v1/certificate"
+AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
+
+
+@pytest.fixture
+def earlier_release(tmp_path):
+    """The source of the earlier release, from the history of this checkout."""
+    archive = subprocess.run(["git", "-C", ROOT, "archive", EARLIER_RELEASE], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"this checkout lacks commit {EARLIER_RELEASE}")
+    folder = tmp_path / "earlier"
+    folder.mkdir()
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder
+
+
+async def run_agent(agent, source):
+    environment = agent._environment | {"PYTHONPATH": str(source)}
+    with trio.fail_after(PATIENCE):
+        done = await trio.run_process(
+            [*AGENT_COMMAND, "-client.once", *agent._flags],
+            env=environment,
+            cwd=agent.folder,
+            capture_stdout=True,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
+    assert done.returncode == 0, done.stdout.decode()
+
+
+def revoked_serials(agent):
+    crls = REVOKED.findall((agent.certificates / CLIENT_ISSUER / "CA.crl").read_text())
+    return {entry.serial_number for pem in crls for entry in x509.load_pem_x509_crl(pem.encode())}
+
+
+async def request(client, domain, **fields):
+    return await client.post(CERTIFICATE, json={"issuer": CLIENT_ISSUER, "domain": domain, **fields})
+
+
+async def wait_until_usable(cluster, token):
+    await cluster.until_whole()
+    for node in cluster.nodes:
+        await node.answering()
+        async with node.client(token) as client:
+
+            async def issuers_are_healthy(client=client):
+                return all(
+                    issuer.get("health", {}).get("ok") for issuer in (await client.get("/api/v1/issuers")).json()
+                )
+
+            await eventually(issuers_are_healthy)
+
+
+async def use_every_node(stage, cluster, token, agents, revoked):
+    """Issue and revoke a certificate through each node, and wait until the agents have all revocations."""
+    for number, node in enumerate(cluster.nodes):
+        with case(stage, node.name):
+            async with node.client(token) as client:
+                domain = f"{stage}-{number}.shop.example"
+                issued = (await request(client, domain)).raise_for_status().json()
+                (await client.delete(f"{CERTIFICATE}/{CLIENT_ISSUER}/{domain}?revoke=true")).raise_for_status()
+                revoked.add(leaf(issued).serial_number)
+                assert (await request(client, "admin")).status_code == 403
+    for source, agent in agents.items():
+
+        async def has_all_revocations(agent=agent, source=source):  # old nodes cache the CRL for a minute
+            await run_agent(agent, source)
+            return revoked <= revoked_serials(agent)
+
+        with case(stage, "agent", source):
+            await eventually(has_all_revocations, within=2 * PATIENCE)
+
+
+async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_release):
+    async with open_embedded_cluster(tmp_path, issuers=ISSUERS, command=COMMAND) as cluster:
+        for node in cluster.nodes:
+            node.program.env = {"PYTHONPATH": str(earlier_release)}
+            node.program.start()
+        first = cluster.nodes[0]
+        await cluster.until_whole()
+        await first.answering()
+        token = await first.new_token("shop", domains=["*.shop.example"])
+        await wait_until_usable(cluster, token)
+        visitor = await first.new_token("visitor")
+
+        async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
+            (await admin.put("/api/v1/team/pay", json={"guards": ["*.pay.example"]})).raise_for_status()
+            for name in ("approved.pay.example", "pending.pay.example"):
+                assert (await request(client, name)).status_code == 403
+            approval = {"owner": "visitor", "name": "approved.pay.example", "agree": True}
+            (await admin.post("/api/v1/question", json=approval)).raise_for_status()
+        async with first.client(token) as client:
+            subject = [csrs.rdn((csrs.CN, name)) for name in ("evil.shop.example", "admin")]
+            csr = csrs.build_csr(subject, [csrs.extension_request(csrs.san("evil.shop.example"))])
+            (await request(client, "evil.shop.example", csr=csrs.as_parameter(csr))).raise_for_status()
+
+        agents = {}
+        for name, source in (("old", earlier_release), ("new", ROOT)):
+            agents[source] = agent_of(tmp_path, first.url, token)
+            agents[source].configure({"issuer": CLIENT_ISSUER, "domain": f"{name}.shop.example"}, trust=[CLIENT_ISSUER])
+        revoked = set()
+
+        await use_every_node("before", cluster, token, agents, revoked)
+        for node in reversed(cluster.nodes):
+            await node.program.stop()
+            node.program.env = {"PYTHONPATH": str(ROOT)}
+            await node.start()
+            await wait_until_usable(cluster, token)
+            await use_every_node(f"after-{node.name}", cluster, token, agents, revoked)
+        await run_agent(agents[earlier_release], ROOT)
+
+        async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
+
+            async def new_format_is_in_use():
+                return (await request(client, "kept.example", reuse_key=True)).is_success
+
+            async def hidden_name_raises_an_alert():
+                home = (await admin.get("/ui/", headers={"Accept": "application/json"})).json()
+                return any("evil.shop.example" in alert["detail"] + alert["title"] for alert in home["troubles"])
+
+            await eventually(new_format_is_in_use)
+            await eventually(hidden_name_raises_an_alert)
+            (await request(client, "approved.pay.example")).raise_for_status()
+            assert [entry["name"] for entry in (await admin.get("/api/v1/question")).json()] == ["pending.pay.example"]
+        for node in cluster.nodes:
+            assert "Traceback" not in node.program.log()
