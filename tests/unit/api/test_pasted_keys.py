@@ -12,8 +12,9 @@ import attrs
 import structlog.testing
 
 from acme_manager.acme_server.api import ApprovalParams, RefusalParams
+from acme_manager.api.approvals import AnswerParams, ApprovalRequestParams
 from acme_manager.api.openapi import document
-from acme_manager.api.teams import AnswerParams
+from acme_manager.api.teams import TeamParams
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
 from acme_manager.domain.pasted import holds_private_key
@@ -29,7 +30,6 @@ from acme_manager.domain.request import (
     TokenParams,
 )
 from acme_manager.domain.sighting import Findings
-from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -48,7 +48,8 @@ _BODIES = (
     ApprovalParams,
     RefusalParams,
     HostParams,
-    Team,
+    TeamParams,
+    ApprovalRequestParams,
     AnswerParams,
     Findings,
     LockOutParams,
