@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from typing import Any
 
 import attrs
@@ -11,6 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from prometheus_client import CollectorRegistry
 
+from acme_manager.clock import SystemClock
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.errors import AccountRefused
 from acme_manager.issuance.metrics import IssuanceMetrics
@@ -36,7 +36,7 @@ class RootOnlyEngine:
             case "GET", "issuer/root/json":
                 return {"certificate": _CA.root}
             case "GET", "issuer/root/crl":
-                return {"crl": _CA.crl(datetime.now(UTC), [0xABC])}
+                return {"crl": _CA.crl(SystemClock().now(), [0xABC])}
         raise AccountRefused(f"storage denies {method} on pki/{path}")
 
     async def read_if_allowed(self, path: str) -> Mapping[str, Any]:

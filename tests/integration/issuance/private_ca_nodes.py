@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 import attrs
@@ -12,6 +12,7 @@ import httpx
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
+from acme_manager.clock import SystemClock
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.crl_bundle import parse_crl_bundle
@@ -28,16 +29,16 @@ ISSUER_URL = f"/api/v1/issuers/{CLIENT_ISSUER}"
 
 @attrs.define
 class ShiftedClock:
-    """The real time plus `offset`. `error` is how far the clock is wrong for a moment, which `passed` does not follow."""
+    """The real time plus `offset`. `error` makes the clock wrong for a moment; `passed` ignores it."""
 
     offset: timedelta = timedelta()
     error: timedelta = timedelta()
 
     def now(self) -> datetime:
-        return datetime.now(UTC) + self.offset + self.error
+        return SystemClock().now() + self.offset + self.error
 
     def passed(self) -> datetime:
-        return datetime.now(UTC) + self.offset - timedelta(days=1)
+        return SystemClock().now() + self.offset - timedelta(days=1)
 
 
 @attrs.frozen(kw_only=True)

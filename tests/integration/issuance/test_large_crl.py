@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import httpx
 import pytest
@@ -15,6 +15,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from acme_manager.clock import SystemClock
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.domain.ca_hierarchy import to_pem
 from acme_manager.domain.crl_bundle import parse_crl_bundle
@@ -52,7 +53,7 @@ async def storage_client(site: MutualTls) -> AsyncIterator[httpx.AsyncClient]:
 
 async def fill_crl(site: MutualTls) -> set[int]:
     """Revoke certificates directly in the engine, which is faster than issuing and revoking them through the API."""
-    now = datetime.now(UTC)
+    now = SystemClock().now()
     async with storage_client(site) as storage:
         record = await storage.get("secret/data/certificates/.acme-manager/house-ca")
         intermediate = signing(record.json()["data"]["data"]["pem"], now)

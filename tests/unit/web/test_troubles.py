@@ -104,7 +104,7 @@ async def test_a_key_that_others_know_and_a_late_client_are_told_until_there_is_
 
 PARTS = (
     *("issuers", "members", "clock", "deletions", "storage move", "tls", "storage disk", "dns route53", "plugin quota"),
-    *("certificate acme.example.com", "expiry server certificate"),
+    *("certificate acme.example.com", "expiry server certificate", "crl pki"),
 )
 """What nodes look at; tests/unit/services/test_watches.py and others bring it about."""
 
