@@ -13,6 +13,7 @@ from pathlib import Path
 from shlex import quote
 from typing import TypeVar
 
+import httpx
 import msgspec
 import trio
 from msgspec.structs import replace
@@ -30,7 +31,7 @@ from acme_manager.client.planning import PlannedStep, StepKind, Unknown
 from acme_manager.client.record.record import KnownCertificate
 from acme_manager.client.record.state_file import open_state_file
 from acme_manager.client.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, Runner, identity_of
-from acme_manager.client.server.manager import Manager, as_requested
+from acme_manager.client.server.manager import Manager, ManagerRefused, as_requested
 from acme_manager.client.server.report import listed_elsewhere
 from acme_manager.client.status import show_status
 from acme_manager.client.tables import console, row_of, show, show_certificates
