@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.names import Identifier, names_at_once
+from acme_manager.domain.names import Identifier
 from acme_manager.domain.request import listed
 from acme_manager.domain.restrictions import allows_issuer, check_token_restrictions, has_grant, refused_names
 from acme_manager.domain.token import Token, maker_of
@@ -53,7 +54,8 @@ class Authorization:
         if added:
             self._check_team_names(wanted.owner, issuer, added)
             self._check_quota(wanted)
-            self.approvals.require(wanted, requested_by=caller.id if request_approval else "")
+            ordered = replace(wanted, issuer=issuer)  # approvers have to see the issuer that it was moved to
+            self.approvals.require(ordered, requested_by=caller.id if request_approval else "")
 
     def may_use_issuer(self, caller: Token, issuer: str) -> bool:
         """Return True if the caller may request new names from an issuer."""
@@ -136,8 +138,5 @@ class Authorization:
         """Return the names that no certificate of the owner has from this issuer."""
         if not names:
             return ()
-        held = set[str]()
-        for certificate in self.base.state.certificates.of(owner):
-            if issuer in {certificate.issuer, certificate.next_issuer}:
-                held.update(names_at_once(certificate.domain, certificate.san))
+        held = self.approvals.held_names(owner, issuer)
         return [name for name in names if name not in held]

@@ -90,6 +90,16 @@ async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_af
             await world.certificates.update(ALICE, wish(name="web", domain="a.example", san="admin.example"))
 
 
+async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new_issuer():
+    async with open_world(fallback={"private": MemoryCa()}) as world:
+        await world.certificates.request(ALICE, wish(domain="a.example"))
+        await world.services.teams.put("pay", Team(guards=("pay.example",)))
+        await world.operations.start(OperationKind.MOVE, OperationParams(all=True, to="private"), "administrator")
+        with pytest.raises(NameNotAllowed):
+            await world.certificates.update(ALICE, wish(domain="a.example", san="pay.example"))
+        assert [request.issuer for request in world.services.approvals.all()] == ["private"]
+
+
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
     async with open_house() as house:
         restrict(house.world)
