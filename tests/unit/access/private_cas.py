@@ -1,0 +1,47 @@
+"""A stand-in for the service behind the routes of private CAs, which otherwise needs a real PKI engine.
+
+The routes check all rights before they call the service, so it only has to show whether a request got through.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from acme_manager.domain.ca_hierarchy import Authority
+from acme_manager.ports import Trust
+from acme_manager.services.private_ca.administration import Revoked
+from acme_manager.services.private_ca.publication import Published
+from tests.unit.domain.test_pem_files import made, pem
+
+ROOT = Authority(issuer_id="root", certificate=made("Root", by="Root"), is_default=True)
+_PUBLISHED = Published(authorities=[ROOT], trust=Trust(roots=pem(ROOT.certificate), revoked=""))
+
+
+class RecordingPrivateCas:
+    """Records each change in the shared map."""
+
+    def __init__(self, cluster) -> None:
+        self._cluster = cluster
+
+    def get(self, _issuer):
+        async def published():
+            return _PUBLISHED
+
+        return SimpleNamespace(built_in=True, published=published)
+
+    async def trust_bundle(self, _issuer):
+        return _PUBLISHED.trust
+
+    async def revoke_serial(self, _issuer, serial, **_options):
+        self._cluster.put(f"private CA revoked {serial}", b"1")
+        return Revoked(serial=serial, subject="", already_revoked=False)
+
+    async def expired_among(self, _issuer, _serials):
+        return ()
+
+    async def add_root(self, _issuer):
+        self._cluster.put("private CA root added", b"1")
+
+    async def retire_root(self, _issuer, fingerprint, **_options):
+        self._cluster.put(f"private CA retired {fingerprint}", b"1")
+        return ROOT

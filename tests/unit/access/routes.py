@@ -1,0 +1,586 @@
+"""The access matrix: for every route and form, a valid request and the principals that may send it.
+
+To add a route, add a `Route` with its method and rule as Quart has them. All other principals must be refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import attrs
+
+from tests.unit.access import scene
+from tests.unit.access.principals import (
+    ACME_ACCOUNTS,
+    ADMINISTRATOR,
+    ALL_TOKENS,
+    EDITORS,
+    EVERYBODY,
+    KEY_READERS,
+    LOGGED_IN,
+    LOGIN_TOKENS,
+    MANAGERS,
+    MEMBERS,
+    OVERSEERS,
+    READING_TOKENS,
+    VIEWERS,
+    WRITING_TOKENS,
+    Principal,
+)
+from tests.unit.access.private_cas import ROOT
+from tests.unit.access.scene import ACME_DOMAIN, DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, PURPOSE, Scene
+from tests.unit.domain.test_pem_files import made, pem
+
+NO_BODY: Any = object()
+
+
+@attrs.frozen
+class Route:
+    """A request for a route. Texts can have `{placeholders}` from `Scene.values`."""
+
+    rule: str  # method and rule
+    allowed: Principal
+    path: str = ""  # if the rule has parameters
+    query: Mapping[str, str] = {}
+    json: Any = NO_BODY
+    form: Any = NO_BODY
+    acme: Any = NO_BODY  # the payload of a signed request; None: POST-as-GET
+    given: Callable[[Scene], Awaitable[None]] | None = None
+    shows: str = ""  # for lists: the allowed get this text; others may get the list without it
+    status: int = 0  # for the allowed, if it is not a success or a redirect
+    refused_with: int = 0  # a status that counts as a refusal, besides 401, 403, 404 and the login page
+    changes: bool | None = None  # whether an allowed request changes a record; None: unless it is a GET
+    discloses: bool = False  # whether the response is meant to tell outsiders about the certificate
+    skips_silently: bool = False  # whether it leaves out what the sender may not change, and still reports success
+    head: bool = False  # send HEAD, because the response is an endless stream
+
+    @property
+    def method(self) -> str:
+        return self.rule.partition(" ")[0]
+
+    @property
+    def is_write(self) -> bool:
+        return self.method != "GET" if self.changes is None else self.changes
+
+
+PLAIN = Principal.PLAIN_TOKEN
+CERTIFICATE = {"issuer": "test", "domain": DOMAIN}
+NEW_CERTIFICATE = {"issuer": "test", "domain": "new.shop.example"}
+OF_SHOP = {"owner": "shop", **CERTIFICATE}
+NEW_OF_SHOP = {"owner": "shop", **NEW_CERTIFICATE}
+FAILED_OF_SHOP = {"owner": "shop", "issuer": "test", "domain": "failed.shop.example"}
+HOST_OF_SHOP = {"owner": "shop", "host": HOST}
+COMPROMISED = {"reason": "keyCompromise"}
+SELECTION = {"owners": ["shop"]}
+TOKEN = {"id": "{token}"}
+TOKEN_FIELDS = {"username": "shop", "scope": ["read"], "duration": "1d"}
+OPERATION = {"id": "{operation}"}
+FOREIGN_PEM = pem(made("found.example", "found.example", by="Another CA"))
+ACME_ORDER = {"identifiers": [{"type": "dns", "value": ACME_DOMAIN}]}
+
+CERTIFICATE_API = (
+    Route("POST /api/v1/certificate", PLAIN, json=NEW_CERTIFICATE),
+    Route("PUT /api/v1/certificate", PLAIN, json=CERTIFICATE | {"san": "more.shop.example"}),
+    Route("POST /api/v1/certificate/renew", PLAIN, json=CERTIFICATE),
+    Route("POST /api/v1/certificate/restore", PLAIN, json=CERTIFICATE, given=scene.given_deletion),
+    Route(
+        "POST /api/v1/certificate/check",
+        PLAIN,
+        json=NEW_CERTIFICATE,
+        shows="you may request these names",
+        changes=False,
+    ),
+    Route(
+        "POST /api/v1/certificate/replace-key", ADMINISTRATOR | PLAIN, json=OF_SHOP, refused_with=400
+    ),  # a token names another owner
+    Route("GET /api/v1/certificate/metadata", READING_TOKENS, shows=DOMAIN),
+    Route("GET /api/v1/certificate/attempts", READING_TOKENS, query=CERTIFICATE),
+    Route("GET /api/v1/certificate/<issuer>/<domain>", READING_TOKENS, path=f"/api/v1/certificate/test/{DOMAIN}"),
+    Route(
+        "GET /api/v1/certificate/<name>",
+        PLAIN | Principal.READ_TOKEN,
+        path="/api/v1/certificate/web",
+        given=scene.given_named_certificate,
+    ),
+    Route("DELETE /api/v1/certificate/<issuer>/<domain>", PLAIN, path=f"/api/v1/certificate/test/{DOMAIN}"),
+    Route(
+        "DELETE /api/v1/certificate/<name>", PLAIN, path="/api/v1/certificate/web", given=scene.given_named_certificate
+    ),
+    Route("GET /api/v1/events", READING_TOKENS, query={"wait": "0"}, shows=DOMAIN),
+    Route("GET /api/v1/forecast", OVERSEERS | LOGIN_TOKENS),
+    Route("GET /certificates", VIEWERS, shows=DOMAIN),
+    Route("GET /ratelimits", OVERSEERS | READING_TOKENS, shows=DOMAIN),
+    Route("GET /api/v1/issuers", OVERSEERS | LOGIN_TOKENS),
+)
+
+HOST_API = (
+    Route("POST /api/v1/certificate/report", LOGIN_TOKENS, json={"host": "new-host", "certificates": []}),
+    Route("GET /api/v1/certificate/reports", READING_TOKENS, query=CERTIFICATE, given=scene.given_loaded_reports),
+    Route(
+        "POST /api/v1/findings",
+        ALL_TOKENS,
+        json={"by": "scanner", "found": [{"certificate": FOREIGN_PEM, "place": "found.example:443"}]},
+    ),
+    # The code is the credential. A host that sends a token has to send a valid one.
+    Route(
+        "POST /api/v1/invitation/host",
+        ~(ACME_ACCOUNTS | Principal.REPORT_TOKEN),
+        json={"code": "{code}"},
+        given=scene.given_install_code,
+        changes=False,
+        discloses=True,
+    ),
+    Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),
+    Route("GET /install/<code>", EVERYBODY, path="/install/{code}", given=scene.given_install_code),
+    Route("GET /install/packages/<path:name>", EVERYBODY, path="/install/packages/agent.deb"),
+    Route(
+        "POST /api/v1/invitation/<id>",
+        EVERYBODY,
+        path="/api/v1/invitation/{invitation}",
+        given=scene.given_node_invitation,
+    ),
+)
+
+ACCESS_API = (
+    Route("POST /api/v1/token", ADMINISTRATOR, json=TOKEN_FIELDS),
+    Route("PUT /api/v1/token", ADMINISTRATOR, json=TOKEN | TOKEN_FIELDS),
+    Route("GET /api/v1/token", OVERSEERS, shows=PURPOSE),
+    Route("GET /tokens", OVERSEERS, shows=PURPOSE),
+    Route("GET /api/v1/token/self", ALL_TOKENS),
+    Route("POST /api/v1/token/self/renew", ALL_TOKENS, changes=False),
+    Route("GET /api/v1/token/<token_id>", OVERSEERS, path="/api/v1/token/{token}"),
+    Route("DELETE /api/v1/token/<token_id>", ADMINISTRATOR, path="/api/v1/token/{token}"),
+    Route("POST /api/v1/token/<token_id>/rotate", ADMINISTRATOR, path="/api/v1/token/{token}/rotate"),
+    Route(
+        "PUT /api/v1/token/<token_id>/renewal",
+        ADMINISTRATOR,
+        path="/api/v1/token/{token}/renewal",
+        json={"renewable_for": "1y"},
+    ),
+    Route(
+        "POST /api/v1/token/<token_id>/acme-key",
+        ADMINISTRATOR,
+        path="/api/v1/token/{token}/acme-key",
+        given=scene.given_acme_accounts,
+        changes=False,
+    ),
+    Route("GET /api/v1/team", OVERSEERS),
+    Route("PUT /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop", json={"contact": "a@shop.example"}),
+    Route("DELETE /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop"),
+    Route(
+        "GET /api/v1/question",
+        OVERSEERS | PLAIN | Principal.READ_TOKEN,
+        given=scene.given_approval_request,
+        shows=PROTECTED_DOMAIN,
+    ),
+    Route(
+        "POST /api/v1/question",
+        ADMINISTRATOR | PLAIN,
+        json={"owner": "blog", "name": PROTECTED_DOMAIN, "agree": True},
+        given=scene.given_approval_request,
+    ),
+    Route("GET /api/v1/acme-account/pending", OVERSEERS),
+    Route("DELETE /api/v1/acme-account/pending", ADMINISTRATOR, given=scene.given_pending_account),
+    Route(
+        "POST /api/v1/acme-account/approve",
+        ADMINISTRATOR,
+        json={"account": "{pending_account}", "token": "{token}"},
+        given=scene.given_pending_account,
+    ),
+    Route(
+        "POST /api/v1/acme-account/refuse",
+        ADMINISTRATOR,
+        json={"account": "{pending_account}"},
+        given=scene.given_pending_account,
+    ),
+    Route("GET /api/v1/audit", OVERSEERS | READING_TOKENS, given=scene.given_audit_entry, shows=DOMAIN),
+    Route("GET /api/v1/audit/export", OVERSEERS | READING_TOKENS, given=scene.given_audit_entry, shows=DOMAIN),
+    Route("GET /api/v1/audit/verify", OVERSEERS),
+)
+
+ADMINISTRATION_API = (
+    Route("POST /api/v1/operations/replace", ADMINISTRATOR, json=SELECTION),
+    Route("POST /api/v1/operations/renew", ADMINISTRATOR, json=SELECTION),
+    Route("POST /api/v1/operations/revoke", ADMINISTRATOR, json=SELECTION),
+    Route("POST /api/v1/operations/move", ADMINISTRATOR, json=SELECTION | {"to": "other"}),
+    Route("POST /api/v1/operations/labels", ADMINISTRATOR, json=SELECTION | {"add": ["b=c"]}),
+    Route("POST /api/v1/operations/transfer", ADMINISTRATOR, json=SELECTION | {"to": "heir"}, given=scene.given_heir),
+    Route("GET /api/v1/operations", OVERSEERS),
+    Route("GET /api/v1/operations/<id>", OVERSEERS, path="/api/v1/operations/{operation}", given=scene.given_operation),
+    Route(
+        "POST /api/v1/operations/<id>/pause",
+        ADMINISTRATOR,
+        path="/api/v1/operations/{operation}/pause",
+        given=scene.given_operation,
+    ),
+    Route(
+        "POST /api/v1/operations/<id>/resume",
+        ADMINISTRATOR,
+        path="/api/v1/operations/{operation}/resume",
+        given=scene.given_paused_operation,
+    ),
+    Route(
+        "POST /api/v1/operations/<id>/abort",
+        ADMINISTRATOR,
+        path="/api/v1/operations/{operation}/abort",
+        given=scene.given_operation,
+    ),
+    Route("GET /api/v1/operations/cleanup", OVERSEERS),
+    Route("POST /api/v1/operations/resync", ADMINISTRATOR, changes=False),
+    Route("POST /api/v1/operations/accept-storage", ADMINISTRATOR),
+    Route("GET /api/v1/plugins", OVERSEERS),
+    Route("GET /api/v1/workers", OVERSEERS),
+    Route("POST /ring", ADMINISTRATOR, form={"forget": "{dead_node}"}),
+)
+
+PUBLIC = (
+    *(
+        Route(f"GET {path}", EVERYBODY)
+        for path in (
+            *("/", "/health", "/ready", "/ring", "/ring/leader", "/memberlist", "/problems"),
+            *("/swagger", "/swagger/", "/swagger/index.html", "/swagger/doc.json"),
+            *("/ui", "/ui/login", "/acme/directory", "/acme/new-nonce"),
+        )
+    ),
+    Route("GET /ui/manual", ~Principal.REPORT_TOKEN),  # which is refused on all pages
+    Route("GET /crl/<key_id>.crl", EVERYBODY, path="/crl/{key_id}.crl", given=scene.given_crl),
+    Route("GET /install/agent/upgrade", EVERYBODY),
+    Route("GET /metrics", EVERYBODY, discloses=True),
+    Route("GET /problems/<slug>", EVERYBODY, path="/problems/name-not-allowed"),
+    Route("GET /swagger/<file>", EVERYBODY, path="/swagger/start.js"),
+    Route("GET /ui/static/<name>", EVERYBODY, path="/ui/static/icon.svg"),
+    Route("GET /ui/images/<name>", EVERYBODY, path="/ui/images/how-it-fits.svg"),
+    Route("GET /.well-known/acme-challenge", EVERYBODY, status=400),
+    Route("GET /.well-known/acme-challenge/", EVERYBODY, status=400),
+    Route("GET /.well-known/acme-challenge/<token>", EVERYBODY, path="/.well-known/acme-challenge/unknown", status=404),
+    Route("GET /acme/<issuer>/directory", EVERYBODY, path="/acme/test/directory"),
+    Route(
+        'GET /acme/manual/<any("acme-server.md", "acme-clients.md"):page>',
+        EVERYBODY,
+        path="/acme/manual/acme-server.md",
+    ),
+    Route(
+        "GET /acme/renewal-info/<certificate_id>",
+        EVERYBODY,
+        path="/acme/renewal-info/{ari_id}",
+        given=scene.given_acme_certificate,
+    ),
+    *(
+        Route(f"{method} /acme/<path:rest>", EVERYBODY, path="/acme/unknown", status=404, changes=False)
+        for method in ("GET", "POST", "PUT", "PATCH", "DELETE")
+    ),
+)
+
+ACME_ACCOUNT = Principal.ACME_ACCOUNT
+ACME_SERVER = (
+    Route("POST /acme/directory", ACME_ACCOUNTS, acme=None, given=scene.given_acme_accounts, changes=False),
+    Route(
+        "POST /acme/<issuer>/directory",
+        ACME_ACCOUNTS,
+        path="/acme/test/directory",
+        acme=None,
+        given=scene.given_acme_accounts,
+        changes=False,
+    ),
+    Route("POST /acme/new-nonce", ACME_ACCOUNTS, acme=None, given=scene.given_acme_accounts, changes=False),
+    Route(
+        "POST /acme/account/<id>",
+        ACME_ACCOUNT,
+        path="/acme/account/{account}",
+        acme={"status": "deactivated"},
+        given=scene.given_acme_accounts,
+    ),
+    Route(
+        "POST /acme/account/<id>/orders",
+        ACME_ACCOUNT,
+        path="/acme/account/{account}/orders",
+        acme=None,
+        given=scene.given_acme_order,
+        changes=False,
+    ),
+    Route(
+        "POST /acme/key-change",
+        ACME_ACCOUNT,
+        acme={"protected": "{protected}", "payload": "{payload}", "signature": "{signature}"},
+        given=scene.given_key_change,
+    ),
+    Route("POST /acme/new-order", ACME_ACCOUNT, acme=ACME_ORDER, given=scene.given_acme_accounts),
+    Route(
+        "POST /acme/<issuer>/new-order",
+        ACME_ACCOUNT,
+        path="/acme/test/new-order",
+        acme=ACME_ORDER,
+        given=scene.given_acme_accounts,
+    ),
+    Route(
+        "POST /acme/order/<id>",
+        ACME_ACCOUNT,
+        path="/acme/order/{order}",
+        acme=None,
+        given=scene.given_acme_order,
+        changes=False,
+    ),
+    Route(
+        "POST /acme/order/<id>/finalize",
+        ACME_ACCOUNT,
+        path="/acme/order/{order}/finalize",
+        acme={"csr": "{csr}"},
+        given=scene.given_acme_order,
+    ),
+    Route(
+        "POST /acme/order/<id>/certificate",
+        ACME_ACCOUNT,
+        path="/acme/order/{order}/certificate",
+        acme=None,
+        given=scene.given_acme_certificate,
+        changes=False,
+    ),
+    Route(
+        "POST /acme/authz/<order_id>/<int:number>",
+        ACME_ACCOUNT,
+        path="/acme/authz/{order}/0",
+        acme=None,
+        given=scene.given_acme_order,
+        changes=False,
+    ),
+    Route(
+        "POST /acme/challenge/<order_id>/<int:number>/<kind>",
+        ACME_ACCOUNT,
+        path="/acme/challenge/{order}/0/http-01",
+        acme={},
+        given=scene.given_acme_order,
+        changes=False,
+    ),
+    Route("POST /acme/revoke-cert", ACME_ACCOUNT, acme={"certificate": "{der}"}, given=scene.given_acme_certificate),
+)
+
+CERTIFICATE_PAGES = (
+    Route("GET /ui/", LOGGED_IN),
+    Route("GET /ui/events", LOGGED_IN, head=True),
+    Route("GET /ui/find", VIEWERS, query={"q": "store.sh"}, shows=DOMAIN),
+    Route("GET /ui/certificates", VIEWERS, shows=DOMAIN),
+    Route("GET /ui/certificates-csv", VIEWERS, shows=DOMAIN),
+    Route("GET /ui/inventory", LOGGED_IN),
+    Route("GET /ui/inventory-csv", LOGGED_IN),
+    Route("GET /ui/fleet", LOGGED_IN),
+    Route("GET /ui/fleet-part", VIEWERS, query={"first": "0", "last": "0"}, shows=DOMAIN),
+    Route("GET /ui/issuers", LOGGED_IN),
+    Route("GET /ui/ratelimits", VIEWERS, shows=DOMAIN),
+    Route("GET /ui/dns", LOGGED_IN),
+    Route("GET /ui/certificate", VIEWERS, query=OF_SHOP, shows=LABEL),
+    Route("GET /ui/certificate-file", VIEWERS, query=OF_SHOP | {"part": "leaf"}),
+    Route("POST /ui/certificate-key", KEY_READERS, form=OF_SHOP, changes=False),
+    Route("GET /ui/certificate-pkcs12", KEY_READERS, query=OF_SHOP),
+    Route(
+        "POST /ui/certificate-pkcs12",
+        KEY_READERS,
+        form=OF_SHOP | {"password": "a password of some length"},
+        changes=False,
+    ),
+    Route("GET /ui/certificate-request", ADMINISTRATOR | MEMBERS | WRITING_TOKENS),
+    Route("POST /ui/certificate-request", EDITORS, form=NEW_OF_SHOP),
+    Route("POST /ui/certificate-check", EDITORS | Principal.RESTRICTED_TOKEN, form=NEW_OF_SHOP, changes=False),
+    Route("GET /ui/certificate-update", EDITORS, query=OF_SHOP),
+    Route("POST /ui/certificate-update", EDITORS, form=OF_SHOP | {"labels": "b=c"}),
+    Route("POST /ui/certificate-update-check", EDITORS, form=OF_SHOP | {"labels": "b=c"}, changes=False),
+    Route("POST /ui/certificate-renew", EDITORS, form=OF_SHOP),
+    Route("POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP, given=scene.given_renewal),
+    Route("GET /ui/certificate-replace-key", EDITORS, query=OF_SHOP),
+    Route("POST /ui/certificate-replace-key", EDITORS, form=OF_SHOP | COMPROMISED),
+    Route("GET /ui/certificate-revoke", EDITORS, query=OF_SHOP),
+    Route("POST /ui/certificate-revoke", EDITORS, form=OF_SHOP | {"reason": "superseded", "confirm": DOMAIN}),
+    Route("GET /ui/certificate-delete", EDITORS, query=OF_SHOP),
+    Route("POST /ui/certificate-delete", EDITORS, form=OF_SHOP | {"confirm": DOMAIN}),
+    Route("POST /ui/certificate-restore", EDITORS, form=OF_SHOP, given=scene.given_deletion),
+    Route("POST /ui/certificate-dismiss", EDITORS, form=FAILED_OF_SHOP, given=scene.given_failed_request),
+    Route(
+        "POST /ui/certificates-dismiss",
+        EDITORS,
+        form=FAILED_OF_SHOP,
+        given=scene.given_failed_request,
+        skips_silently=True,
+    ),
+    Route(
+        "POST /ui/certificates-retry",
+        EDITORS,
+        form=FAILED_OF_SHOP,
+        given=scene.given_failed_request,
+        skips_silently=True,
+    ),
+)
+
+DISCOVERY_VIEWERS = VIEWERS & ~Principal.HOST_TOKEN  # a host token reaches only its own certificate
+HOST_PAGES = (
+    Route("GET /ui/hosts", VIEWERS, shows=HOST),
+    Route("POST /ui/hosts-dismiss", EDITORS, form=HOST_OF_SHOP, given=scene.given_departed_host),
+    Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
+    Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
+    Route("POST /ui/host-add", MANAGERS, form={"certificate": f"shop/test/{DOMAIN}"}),
+    Route("GET /ui/host-lock-out", MANAGERS, query=HOST_OF_SHOP),
+    Route(
+        "POST /ui/host-lock-out",
+        MANAGERS,
+        form=HOST_OF_SHOP | COMPROMISED | {"known": "{known}", "typed": HOST},
+        given=scene.given_lock_out_form,
+    ),
+    Route("GET /ui/host-remove", MANAGERS, query={"id": "{host_token}"}),
+    Route("POST /ui/host-remove", MANAGERS, form={"machine": "{host_token}:{host_token_mark}", "typed": "shop"}),
+    Route("GET /ui/findings", DISCOVERY_VIEWERS, given=scene.given_discovered_certificate, shows="Another CA"),
+    Route("GET /ui/finding", DISCOVERY_VIEWERS, query={"id": "{discovered}"}, given=scene.given_discovered_certificate),
+    Route(
+        "POST /ui/finding",
+        EDITORS,
+        form={"id": "{discovered}", "why": "known", "until": "2027-01-01"},
+        given=scene.given_discovered_certificate,
+    ),
+    Route("GET /ui/findings-csv", DISCOVERY_VIEWERS, given=scene.given_discovered_certificate, shows="Another CA"),
+    Route("GET /ui/findings-add", LOGGED_IN),
+    Route("POST /ui/findings-add", LOGGED_IN & ~Principal.AUDITOR, form={"text": FOREIGN_PEM}),
+)
+
+ACCESS_PAGES = (
+    Route("POST /ui/logout", LOGGED_IN, form={}),
+    Route("POST /ui/login-owner", Principal.MEMBER, form={"owner": "shop"}, changes=False),
+    Route("GET /ui/tokens", OVERSEERS | Principal.MEMBER, shows=PURPOSE),
+    Route("GET /ui/token-create", ADMINISTRATOR | MEMBERS),
+    Route("POST /ui/token-create", ADMINISTRATOR | MEMBERS, form=TOKEN_FIELDS),  # members: for their own team
+    Route("GET /ui/token-replace", MANAGERS, query=TOKEN),
+    Route("POST /ui/token-replace", MANAGERS, form=TOKEN | TOKEN_FIELDS),
+    Route("GET /ui/token-rotate", MANAGERS, query=TOKEN),
+    Route("POST /ui/token-rotate", MANAGERS, form=TOKEN),
+    Route("POST /ui/token-limit", MANAGERS, form=TOKEN, given=scene.given_legacy_token),
+    Route("POST /ui/token-renewal", MANAGERS, form=TOKEN),
+    Route("GET /ui/token-revoke", MANAGERS, query=TOKEN),
+    Route("POST /ui/token-revoke", MANAGERS, form=TOKEN | {"typed": "shop"}),
+    Route("POST /ui/acme-key", MANAGERS, form=TOKEN, given=scene.given_acme_accounts, changes=False),
+    Route("GET /ui/teams", OVERSEERS | Principal.MEMBER, shows="shop-staff"),
+    Route("GET /ui/team", ADMINISTRATOR, query={"owner": "shop"}),
+    Route("POST /ui/team", ADMINISTRATOR, form={"owner": "shop", "edited": "shop", "contact": "a@shop.example"}),
+    Route("POST /ui/team-contact", MEMBERS, form={"contact": "a@shop.example"}),  # each for their own team
+    Route("GET /ui/team-remove", ADMINISTRATOR, query={"owner": "shop"}),
+    Route("POST /ui/team-remove", ADMINISTRATOR, form={"owner": "shop", "typed": "shop"}),
+    Route("GET /ui/acme-clients", OVERSEERS),
+    Route(
+        "POST /ui/acme-client-approve",
+        ADMINISTRATOR,
+        form={"account": "{pending_account}", "token": "{token}"},
+        given=scene.given_pending_account,
+    ),
+    Route(
+        "POST /ui/acme-client-refuse",
+        ADMINISTRATOR,
+        form={"account": "{pending_account}"},
+        given=scene.given_pending_account,
+    ),
+    Route("POST /ui/acme-clients-clear", ADMINISTRATOR, form={}, given=scene.given_pending_account),
+    Route("GET /ui/audit", VIEWERS, given=scene.given_audit_entry, shows=DOMAIN),
+    Route("GET /ui/audit-csv", VIEWERS, given=scene.given_audit_entry, shows=DOMAIN),
+    Route("GET /ui/audit-verify", OVERSEERS),
+)
+
+RENEW_SHOP = {"kind": "renew", "owners": "shop"}
+ADMINISTRATION_PAGES = (
+    Route("GET /ui/cluster", LOGGED_IN),
+    Route("GET /ui/cluster-forget", ADMINISTRATOR, query={"name": "{dead_node}"}),
+    Route("POST /ui/cluster-forget", ADMINISTRATOR, form={"name": "{dead_node}", "typed": "{dead_node}"}),
+    Route("POST /ui/cluster-resync", ADMINISTRATOR, form={}, changes=False),
+    # The provider has no credentials, so the test ends before it sends anything.
+    Route("POST /ui/dns-test", ADMINISTRATOR, form={"domain": "shop.example", "provider": "rfc2136"}, changes=False),
+    Route("GET /ui/notifications", OVERSEERS),
+    Route("POST /ui/notifications-test", ADMINISTRATOR, form={"name": "chat"}, changes=False),
+    Route("GET /ui/readiness", OVERSEERS),
+    Route("GET /ui/readiness-csv", OVERSEERS),
+    Route("GET /ui/readiness-cyclonedx", OVERSEERS),
+    Route("GET /ui/operations", OVERSEERS),
+    Route("GET /ui/operation", OVERSEERS, query=OPERATION, given=scene.given_operation),
+    Route("GET /ui/operation-new", ADMINISTRATOR),
+    Route("POST /ui/operation-new", ADMINISTRATOR, form=RENEW_SHOP, changes=False),
+    Route("POST /ui/operation-preview", ADMINISTRATOR, form=RENEW_SHOP, changes=False),
+    Route("POST /ui/operation-start", ADMINISTRATOR, form=RENEW_SHOP | {"typed": "1"}),
+    Route("POST /ui/operation-pause", ADMINISTRATOR, form=OPERATION, given=scene.given_operation),
+    Route("POST /ui/operation-resume", ADMINISTRATOR, form=OPERATION, given=scene.given_paused_operation),
+    Route("GET /ui/operation-abort", ADMINISTRATOR, query=OPERATION, given=scene.given_operation),
+    Route("POST /ui/operation-abort", ADMINISTRATOR, form=OPERATION | {"typed": "abort"}, given=scene.given_operation),
+    Route("POST /ui/certificates-labels", ADMINISTRATOR, form=SELECTION, changes=False),
+    Route("POST /ui/certificates-label", ADMINISTRATOR, form=SELECTION | {"add": "b=c"}),
+    Route("POST /ui/certificates-owner", ADMINISTRATOR, form=SELECTION, changes=False),
+    Route("POST /ui/certificates-transfer", ADMINISTRATOR, form=SELECTION | {"to": "heir"}, given=scene.given_heir),
+)
+
+APPROVAL = {"id": "{approval}"}
+APPROVAL_READERS = OVERSEERS | PLAIN | Principal.READ_TOKEN | Principal.OTHER_TOKEN  # `blog` is the requester
+REQUESTERS = ADMINISTRATOR | Principal.OTHER_MEMBER | Principal.OTHER_TOKEN
+APPROVALS = (
+    Route(
+        "POST /api/v1/approvals",
+        Principal.OTHER_TOKEN,
+        json={"issuer": "test", "domain": PROTECTED_DOMAIN},
+        shows="pending",
+    ),
+    *(
+        attrs.evolve(route, given=scene.given_approval_request)
+        for route in (
+            Route("GET /api/v1/approvals", APPROVAL_READERS, shows=PROTECTED_DOMAIN),
+            Route("GET /api/v1/approvals/<id>", APPROVAL_READERS, path="/api/v1/approvals/{approval}"),
+            Route(
+                "POST /api/v1/approvals/<id>/approve",
+                ADMINISTRATOR | PLAIN,
+                path="/api/v1/approvals/{approval}/approve",
+            ),
+            Route("POST /api/v1/approvals/<id>/deny", ADMINISTRATOR | PLAIN, path="/api/v1/approvals/{approval}/deny"),
+            Route(
+                "POST /api/v1/approvals/<id>/withdraw",
+                ADMINISTRATOR | Principal.OTHER_TOKEN,
+                path="/api/v1/approvals/{approval}/withdraw",
+            ),
+            Route("GET /ui/approvals", APPROVAL_READERS | MEMBERS, shows=PROTECTED_DOMAIN),
+            Route("POST /ui/approval-approve", EDITORS, form=APPROVAL),
+            Route("POST /ui/approval-deny", EDITORS, form=APPROVAL),
+            Route("POST /ui/approval-withdraw", REQUESTERS, form=APPROVAL),
+            Route("POST /ui/approval-dismiss", REQUESTERS, form={"key": f"blog/test/{PROTECTED_DOMAIN}"}),
+        )
+    ),
+)
+
+ROOT_OF_TEST = {"issuer": "test", "fingerprint": ROOT.fingerprint}
+PRIVATE_CA = tuple(
+    attrs.evolve(route, path=route.rule.partition(" ")[2].replace("<name>", "test"), given=scene.given_private_ca)
+    for route in (
+        Route("GET /api/v1/issuers/<name>/trust", EVERYBODY),
+        Route("GET /api/v1/issuers/<name>/root.crt", EVERYBODY),
+        Route("POST /api/v1/issuers/<name>/revocations", ADMINISTRATOR, json={"serial": "01"}),
+        Route(
+            "POST /api/v1/issuers/<name>/revocations/restore",
+            ADMINISTRATOR | LOGIN_TOKENS,
+            json={"serials": ["01"]},
+            changes=False,
+        ),
+        Route("GET /api/v1/issuers/<name>/roots", OVERSEERS),
+        Route("POST /api/v1/issuers/<name>/roots", ADMINISTRATOR),
+        Route("POST /api/v1/issuers/<name>/roots/retire", ADMINISTRATOR, json={"fingerprint": ROOT.fingerprint}),
+        Route("GET /ui/private-ca", ADMINISTRATOR, query={"issuer": "test"}),
+        Route("POST /ui/private-ca", ADMINISTRATOR, form={"issuer": "test", "serial": "01"}),
+        Route("POST /ui/root-add", ADMINISTRATOR, form={"issuer": "test"}),
+        Route("GET /ui/root-retire", ADMINISTRATOR, query=ROOT_OF_TEST),
+        Route("POST /ui/root-retire", ADMINISTRATOR, form=ROOT_OF_TEST | {"typed": "retire"}),
+    )
+)
+
+ROUTES = (
+    *APPROVALS,
+    *PRIVATE_CA,
+    *CERTIFICATE_API,
+    *HOST_API,
+    *ACCESS_API,
+    *ADMINISTRATION_API,
+    *PUBLIC,
+    *ACME_SERVER,
+    *CERTIFICATE_PAGES,
+    *HOST_PAGES,
+    *ACCESS_PAGES,
+    *ADMINISTRATION_PAGES,
+)
+
+LOGIN_ROUTES = {"POST /ui/login", "GET /ui/login-oidc", "GET /ui/login-callback", "POST /acme/new-account"}
+"""The routes by which somebody becomes a principal. The tests of the login and of the ACME server cover them."""

@@ -1,0 +1,417 @@
+"""An in-process node with two teams, on which each principal can send requests with its own credentials.
+
+The `given_*` functions add what only some routes need, and put the values for a route's placeholders into
+`Scene.values`.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from copy import copy
+from typing import Any
+from urllib.parse import urlencode
+
+import attrs
+import trio.testing
+
+from acme_manager.config.model import ApiKey, Flags, Receiver, SecretSource
+from acme_manager.config.ui import OidcConfig, UiConfig
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.crl_bundle import parse_crl_bundle
+from acme_manager.domain.keys import certificate_id
+from acme_manager.domain.operation import OperationKind
+from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
+from acme_manager.domain.session import Identity
+from acme_manager.domain.sighting import Findings, Found, facts_of
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import EVERY_SCOPE, Scope, Token, bearer_value, hash_secret
+from acme_manager.errors import IssuanceFailed
+from acme_manager.ports import Trust
+from acme_manager.services.access.tokens import mark
+from acme_manager.services.activity.host_reports import HOSTS
+from acme_manager.web.viewer import COOKIE
+from tests.fakes.ca import MemoryCa
+from tests.fakes.crl_ca import CrlCa
+from tests.fakes.dns import MemoryLookup
+from tests.fakes.single_node import SingleNode
+from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
+from tests.unit.access.private_cas import RecordingPrivateCas
+from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_house
+from tests.unit.api.test_audit import audited
+from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.services.world import NOW, wish
+
+DOMAIN = "store.shop.example"
+"""The name of the certificate that most requests are about."""
+LABEL, HOST, PURPOSE = "confidential-label", "confidential-host", "confidential-purpose"
+ACME_DOMAIN, PROTECTED_DOMAIN = "acme.shop.example", "pay.shop.example"
+CONFIDENTIAL = (DOMAIN, LABEL, HOST, PURPOSE)
+"""Texts of the team `shop` that outsiders must not learn."""
+
+_API_KEYS = {Principal.ADMINISTRATOR: "admin", Principal.AUDITOR: "auditor"}
+_TOKENS: Mapping[Principal, Mapping[str, Any]] = {
+    Principal.PLAIN_TOKEN: {},
+    Principal.RESTRICTED_TOKEN: {"domains": ("*.dev.shop.example",)},
+    Principal.READ_TOKEN: {"scope": (Scope.READ,)},
+    Principal.REPORT_TOKEN: {"scope": (Scope.REPORT,)},
+    Principal.OTHER_TOKEN: {"username": "blog"},
+    Principal.ACME_ACCOUNT: {"domains": ("*.shop.example",)},
+    Principal.OTHER_ACME_ACCOUNT: {"username": "blog", "domains": ("*.blog.example",)},
+}
+_OIDC = OidcConfig(issuer_url="https://login.example", client_id="manager", client_secret="secret")
+_DEAD_NODE = "node-2"
+
+
+class ClusterWithDeadNode(SingleNode):
+    """A leader with a dead member that can be forgotten, and with storage that can be accepted."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.storage.accept = self._accept_storage
+
+    def members(self):
+        dead = {"name": _DEAD_NODE, "state": "Unhealthy", "status": "dead", "address": "127.0.0.2:7946"}
+        return [*super().members(), dead]
+
+    def forget(self, name):
+        self.put(f"forgotten/{name}", b"1")
+
+    async def _accept_storage(self):
+        self.put("storage accepted", b"1")
+
+
+@attrs.frozen
+class Reply:
+    status: int
+    location: str
+    text: str
+
+
+@attrs.define(kw_only=True)
+class Scene:
+    house: House
+    values: dict[str, str] = attrs.field(factory=dict)
+    tokens: dict[Principal, Token] = attrs.field(factory=dict)
+    bearers: dict[Principal, str] = attrs.field(factory=dict)
+    certificate: Certificate = attrs.field(init=False)
+    _acme_clients: dict[Principal, Client] = attrs.field(factory=dict)
+    _sessions: dict[Principal, tuple[str, str]] = attrs.field(factory=dict)
+
+    @property
+    def world(self):
+        return self.house.world
+
+    @property
+    def services(self):
+        return self.house.world.services
+
+    @property
+    def plain_token(self) -> Token:
+        return self.tokens[Principal.PLAIN_TOKEN]
+
+    def snapshot(self) -> dict[str, object]:
+        """Return all shared and stored records, except the audit log."""
+        shared = dict(self.world.cluster.items(""))
+        stored = {key: [*map(copy, versions)] for key, versions in self.world.storage._histories.items()}
+        return {key: value for key, value in (shared | stored).items() if "audit" not in key}
+
+    async def acme_client(self, principal: Principal) -> Client:
+        """Return the principal's ACME client. Only the two ACME principals have an account."""
+        if principal not in self._acme_clients:
+            client = self._acme_clients[principal] = self.house.client()
+            if principal in ACME_ACCOUNTS:
+                await client.register(await self._eab(principal))
+            else:
+                client.account = (await self.acme_client(Principal.ACME_ACCOUNT)).account
+        return self._acme_clients[principal]
+
+    async def _eab(self, principal: Principal) -> dict[str, str]:
+        key = await self.house.acme.master.key_of(self.tokens[principal])
+        return {"kid": key.kid, "hmac_key": key.hmac_key}
+
+    async def log_in(self, principal: Principal) -> tuple[str, str]:
+        """Return the principal's session cookie and form token; both are empty if it can't log in."""
+        if principal not in self._sessions:
+            sessions, session = self.services.sessions, self._new_session(principal)
+            self._sessions[principal] = ("", "")
+            if session is not None:
+                self._sessions[principal] = (await sessions.seal(session), await sessions.form_token(session.id))
+        return self._sessions[principal]
+
+    def _new_session(self, principal: Principal):
+        sessions = self.services.sessions
+        if principal in OVERSEERS:
+            return sessions.with_api_key(_API_KEYS[principal])
+        if principal in MEMBERS:
+            group = "shop-staff" if principal is Principal.MEMBER else "blog-staff"
+            person = Identity(subject=group, username=f"person-of-{group}", groups=(group,))
+            return sessions.with_identity(person.username, self.services.teams.rights_of(person, _OIDC))
+        if principal in self.bearers and principal is not Principal.REPORT_TOKEN:
+            return sessions.with_token(self.bearers[principal])
+        return None
+
+    async def credentials(self, principal: Principal, path: str) -> dict[str, str]:
+        """Return the headers with the best credentials that a principal has for a path."""
+        cookie, _ = await self.log_in(principal)
+        if cookie and (path.startswith("/ui") or principal in MEMBERS):
+            return {"Cookie": f"{COOKIE}={cookie}"}
+        if principal in OVERSEERS:
+            return {"X-API-Key": _API_KEYS[principal]}
+        if principal in self.bearers:
+            return {"Authorization": f"Bearer {self.bearers[principal]}"}
+        if principal in ACME_ACCOUNTS:  # EAB credentials are the only secret of the server that an ACME client has
+            eab = await self._eab(principal)
+            return {"Authorization": f"Bearer {bearer_value(self.tokens[principal].id, eab['hmac_key'])}"}
+        return {}
+
+    async def send(self, principal: Principal, method: str, path: str, kind: str, body: Any) -> Reply:
+        """Send a request whose body is of the `kind` json, form or acme, and wait for the work that it starts."""
+        headers, content = await self.credentials(principal, path), b""
+        if kind == "json":
+            content = json.dumps(body).encode()
+        elif kind == "form":
+            _, form_token = await self.log_in(principal)
+            content = urlencode({**body, "form_token": form_token}, doseq=True).encode()
+            headers["Content-Type"] = "application/x-www-form-urlencoded"
+        elif kind == "acme":
+            client = await self.acme_client(principal)
+            payload = b"" if body is None else json.dumps(body).encode()
+            content = client.key.sign(URL + path, payload, nonce=await client.nonce(), kid=client.account)
+            headers["Content-Type"] = "application/jose+json"
+        http = self.house.http.app.test_client(use_cookies=False)
+        response = await http.open(path, method=method, headers=headers, data=content)
+        text = (await response.get_data(as_text=False)).decode(errors="replace")
+        await trio.testing.wait_all_tasks_blocked()
+        return Reply(response.status_code, response.headers.get("Location", ""), text.replace("<wbr>", ""))
+
+
+@asynccontextmanager
+async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
+    """Open a node on which `shop` has a certificate, a host that reports it, and one token of each kind."""
+    async with open_house(
+        cluster=ClusterWithDeadNode(),
+        fallback={"other": MemoryCa()},
+        lookup=MemoryLookup({}),
+        flags=Flags(cleanup=True, agent_packages=str(packages_folder)),
+    ) as house:
+        services, scene = house.world.services, Scene(house=house)
+        with (
+            services.changes.following(),
+            services.reports.following(),
+            services.sightings.following(),
+            services.signals.following(),
+            services.catalogue.following(),
+        ):
+            _configure(services.settings)
+            await _populate(scene)
+            if given is not None:
+                await given(scene)
+            yield scene
+
+
+def _configure(settings) -> None:
+    config = settings.config
+    auditor = ApiKey(hash=hash_secret(_API_KEYS[Principal.AUDITOR]), purpose="auditor", read_only=True)
+    receiver = Receiver(name="chat", to=SecretSource("notifications", "chat"))  # not in storage, so nothing is sent
+    settings.go_by(
+        attrs.evolve(
+            config,
+            common=attrs.evolve(
+                config.common,
+                api_keys=(auditor,),
+                notifications=(receiver,),
+                rate_limit_enabled=True,
+                rate_limit_max_requests=9,
+            ),
+            ui=UiConfig(oidc=_OIDC, external_url="https://acme.example"),
+            acme_server=attrs.evolve(config.acme_server, approval=True),
+        )
+    )
+
+
+async def _populate(scene: Scene) -> None:
+    services = scene.services
+    # The first use stores the keys of sessions and of the ACME server, which must not count as a request's change.
+    await services.sessions.form_token("")
+    await scene.house.client().nonce()
+    await services.teams.put("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
+    await services.teams.put("blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN)))
+    for principal, fields in _TOKENS.items():
+        token, bearer = await services.tokens.create(
+            TokenParams(**{"username": "shop", "scope": EVERY_SCOPE, **fields})
+        )
+        scene.tokens[principal] = token
+        if principal not in ACME_ACCOUNTS:
+            scene.bearers[principal] = bearer
+    stored = await services.certificates.request(scene.plain_token, wish(domain=DOMAIN, labels=f"a={LABEL}"))
+    scene.certificate = stored.certificate
+
+    code, _ = await services.host_codes.make(scene.certificate, actor="API key")
+    invitation = await services.invitations.find(code.host_id)
+    host_token, bearer = await services.host_codes.admit(invitation, HOST, None, by="the test")
+    scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
+    _report(scene, sender=host_token.id)
+
+    managed = TokenParams(username="shop", scope=EVERY_SCOPE, domains=(DOMAIN,), duration="90d", purpose=PURPOSE)
+    token, _ = await services.tokens.create(managed)
+    scene.values |= {
+        "token": token.id,
+        "host_token": host_token.id,
+        "host_token_mark": mark(host_token),
+        "serial": scene.certificate.serial,
+        "dead_node": _DEAD_NODE,
+    }
+
+
+def _report(scene: Scene, sender: str) -> None:
+    installed = Installed(issuer="test", domain=DOMAIN, fingerprint=scene.certificate.fingerprint)
+    scene.services.reports.take("shop", Report(host=HOST, redelivers=True, certificates=(installed,)), sender=sender)
+
+
+async def given_named_certificate(scene: Scene) -> None:
+    """A certificate with the name `web`, to which the host is not enrolled."""
+    await scene.services.certificates.request(scene.plain_token, wish(domain=DOMAIN, name="web"))
+
+
+async def given_renewal(scene: Scene) -> None:
+    await scene.services.certificates.renew_for(scene.plain_token, RenewParams(issuer="test", domain=DOMAIN))
+
+
+async def given_deletion(scene: Scene) -> None:
+    await scene.services.removal.delete(scene.certificate.id, revoke=False)
+
+
+async def given_failed_request(scene: Scene) -> None:
+    async def refuse(_step):
+        raise IssuanceFailed("the CA refuses")
+
+    ca, working = scene.world.ca, scene.world.ca._before
+    ca._before = refuse
+    with suppress(IssuanceFailed):
+        await scene.services.certificates.request(scene.plain_token, wish(domain="failed.shop.example"))
+    ca._before = working
+    await trio.testing.wait_all_tasks_blocked()
+
+
+async def given_no_host(scene: Scene) -> None:
+    """No host reports the certificate, so it can be transferred."""
+    scene.world.cluster.remove(next(key for key, _ in scene.world.cluster.items("") if key.endswith(f"/{HOST}")))
+
+
+async def given_departed_host(scene: Scene) -> None:
+    """The host has reported only with a token that no longer exists."""
+    await given_no_host(scene)
+    _report(scene, sender="revoked")
+
+
+async def given_lock_out_form(scene: Scene) -> None:
+    """The summary of the host's tokens and certificates, which the form sends back."""
+    page = await scene.send(Principal.ADMINISTRATOR, "GET", f"/ui/host-lock-out?owner=shop&host={HOST}", "", None)
+    scene.values["known"] = html.unescape(re.findall(r'name="known" value="([^"]*)"', page.text)[0])
+
+
+async def given_private_ca(scene: Scene) -> None:
+    vars(scene.services)["private_cas"] = RecordingPrivateCas(scene.world.cluster)
+
+
+async def given_crl(scene: Scene) -> None:
+    crl = CrlCa().crl(NOW)
+
+    async def trust():
+        return Trust(roots="", revoked=crl)
+
+    scene.world.ca.trust = trust
+    scene.values["key_id"] = parse_crl_bundle(crl)[0].signer.key_id
+
+
+async def given_loaded_reports(scene: Scene) -> None:
+    with scene.services.worker_runs.noted(HOSTS, 60):
+        pass
+
+
+async def given_legacy_token(scene: Scene) -> None:
+    """A restricted token of the first release, which still sees all certificates of its owner."""
+    await scene.services.tokens._change(scene.values["token"], limits_reading=False)
+
+
+async def given_install_code(scene: Scene) -> None:
+    code, _ = await scene.services.host_codes.make(scene.certificate, actor="API key")
+    scene.values["code"] = code.text
+
+
+async def given_node_invitation(scene: Scene) -> None:
+    scene.values["invitation"] = "1" * 32
+    await scene.services.invitations.leave(scene.values["invitation"], "sealed")
+
+
+async def given_discovered_certificate(scene: Scene) -> None:
+    discovered = made(DOMAIN, DOMAIN, by="Another CA")
+    found = Findings(by="scanner", found=(Found(certificate=pem(discovered), place=f"{HOST}:443"),))
+    await scene.services.sightings.take("shop", found, reporter=scene.plain_token.id)
+    scene.values["discovered"] = str(facts_of(discovered)["certificate"])
+
+
+async def given_audit_entry(scene: Scene) -> None:
+    async with audited(scene):
+        key = scene.certificate.key
+        scene.services.audit.note(action="certificate.renew", owner="shop", actor="API key", status=200, object=key)
+        await trio.testing.wait_all_tasks_blocked()
+
+
+async def given_approval_request(scene: Scene) -> None:
+    """`blog` has requested a certificate for a name that `shop` protects. The request waits for approval."""
+    form = {"issuer": "test", "domain": PROTECTED_DOMAIN, "purpose": "checkout"}
+    await scene.send(Principal.OTHER_MEMBER, "POST", "/ui/certificate-request", "form", form)
+    (request,) = scene.services.approvals.all()
+    scene.values["approval"] = request.id
+
+
+async def given_operation(scene: Scene) -> None:
+    selection = OperationParams(owners=("shop",))
+    scene.values["operation"] = (await scene.services.operations.start(OperationKind.RENEW, selection, "API key")).id
+
+
+async def given_paused_operation(scene: Scene) -> None:
+    await given_operation(scene)
+    await scene.send(Principal.ADMINISTRATOR, "POST", f"/api/v1/operations/{scene.values['operation']}/pause", "", None)
+
+
+async def given_pending_account(scene: Scene) -> None:
+    response, _ = await scene.house.client().post("new-account", {}, kid="")
+    scene.values["pending_account"] = response.headers["Location"].rpartition("/")[2]
+
+
+async def given_acme_accounts(scene: Scene) -> None:
+    await scene.acme_client(Principal.OTHER_ACME_ACCOUNT)
+    client = await scene.acme_client(Principal.ACME_ACCOUNT)
+    scene.values["account"] = client.account.rpartition("/")[2]
+
+
+async def given_acme_order(scene: Scene) -> None:
+    await given_acme_accounts(scene)
+    response, _ = await (await scene.acme_client(Principal.ACME_ACCOUNT)).order(ACME_DOMAIN)
+    scene.values |= {"order": response.headers["Location"].rpartition("/")[2], "csr": csr_for(ACME_DOMAIN)}
+
+
+async def given_acme_certificate(scene: Scene) -> None:
+    await given_acme_accounts(scene)
+    order, chain = await (await scene.acme_client(Principal.ACME_ACCOUNT)).certificate(ACME_DOMAIN)
+    scene.values |= {"order": order["finalize"].split("/")[-2], "der": der(chain), "ari_id": certificate_id(chain)}
+
+
+async def given_key_change(scene: Scene) -> None:
+    """The inner request with which the account of `shop` changes its key."""
+    await given_acme_accounts(scene)
+    client = await scene.acme_client(Principal.ACME_ACCOUNT)
+    scene.values |= key_change(client, scene.house.client().key)
+
+
+async def given_heir(scene: Scene) -> None:
+    """An owner without limits, and no host that would keep the certificate from being transferred to it."""
+    await scene.services.tokens.create(TokenParams(username="heir", scope=EVERY_SCOPE))
+    await given_no_host(scene)
