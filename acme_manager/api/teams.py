@@ -31,7 +31,7 @@ NEW_NAMES: Mapping[str, str] = {
 }
 """The API's names for fields of `Team`. The old names stay in storage, and keep working in the API."""
 
-LIMITS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "guards"})
+LIMITS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "max_token_days", "guards"})
 """The fields that PUT keeps if they are left out, because somebody would gain rights if they were emptied."""
 
 
@@ -45,6 +45,7 @@ class TeamAnswer(msgspec.Struct, frozen=True, kw_only=True):
     issuers: list[str]
     max_certificates: int
     max_orders_per_week: int
+    max_token_days: int
     protected_names: list[str]
     approved_names: list[str]
     certificates: int
@@ -61,7 +62,7 @@ class TeamParams(Team):
 
     `groups` are the identity provider's groups whose members act for the team. `names` and `issuers` are patterns for
     what the team may request. Other owners need the team's approval for its `protected_names`. The team itself needs
-    no approval for its `approved_names`.
+    no approval for its `approved_names`. `max_token_days` limits how long new tokens are valid, including renewals.
     """
 
     max_certificates: int = 0

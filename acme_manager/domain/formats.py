@@ -48,6 +48,7 @@ ever.
 | 17 | no leader lets a CSR add identities: a scan for such certificates that finds none need not be repeated |
 | 17 | certificates have the exact expiry that an ACME client has requested; older nodes take it for a foreign field |
 | 17 | approvals cover one issuer, and are records of their own; older leaders would ask for approval again |
+| 17 | teams can have a maximum token lifetime (`max_token_days`); older leaders would ignore and drop it |
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ KEY_REUSE = 17
 VALIDATED_IDENTITIES = 17
 EXACT_EXPIRY = 17
 APPROVALS = 17
+TOKEN_LIFETIMES = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"

@@ -21,6 +21,7 @@ class Team:
     issuers: tuple[str, ...] = ()  # patterns
     most_certificates: int = 0
     orders_a_week: int = 0
+    max_token_days: int = 0  # how long a new token may be valid, including renewals by its holder
     groups: tuple[str, ...] = ()
     contact: str = ""  # shown to people who need this team's approval
     guards: tuple[str, ...] = ()  # patterns

@@ -147,6 +147,7 @@ def _team_of(form: Form) -> Team:
         issuers=form.all("issuers"),
         most_certificates=form.number("most_certificates"),
         orders_a_week=form.number("orders_a_week"),
+        max_token_days=form.number("max_token_days"),
         groups=tuple(filter(None, map(str.strip, form["groups"].splitlines()))),
         contact=form["contact"],
         guards=form.words("guards"),

@@ -54,7 +54,7 @@ SAID: Mapping[str, str] = {
     "restored": "The certificate is back as it was.",
     "deleted": "The certificate has been deleted. It was not revoked, and stays valid until it expires.",
     "deleting": "The revocation has started. The certificate is deleted as soon as the CA confirms.",
-    "token-renewable": "The token can be renewed by its holder for a year from now on.",
+    "token-renewable": "The token can be renewed by its holder for a year, or for as long as its team allows.",
     "token-changed": "The token is changed, and whoever has it can go on with it.",
     "token-limited": "The token now sees only the certificates that it covers.",
     "serial-revoked": "The certificate has been revoked, and the CRL lists it.",

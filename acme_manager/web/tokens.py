@@ -22,7 +22,7 @@ from acme_manager.domain.searching import Words, fits, words_in
 from acme_manager.domain.titles import title_of
 from acme_manager.domain.token import NEVER, Scope, Token, end_of, last_valid_time, lifetime_of, with_maker
 from acme_manager.errors import InvalidRequest, TokenNotFound
-from acme_manager.services.access.host_codes import RENEWABLE_FOR, host_of
+from acme_manager.services.access.host_codes import HOST_RENEWABLE_DAYS, host_of
 from acme_manager.services.access.token_updates import ALL_FIELDS, params_of
 from acme_manager.services.access.tokens import mark, state
 from acme_manager.web.certificate_changes import existing
@@ -36,7 +36,9 @@ from acme_manager.web.words import moment
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
 _SOON = 14 * 86400.0  # seconds; tokens that expire sooner are marked
-_MORE, _SHORT = "1y", timedelta(days=180)  # what one click adds, once less than this is left
+_DEFAULT_DAYS = 90
+_YEAR_DAYS = 365
+_SHORT = timedelta(days=180)  # once a token can be renewed for less than this, the list offers to extend that
 _RATE_FIELDS = frozenset({"rate_limit_window", "rate_limit_max_requests"})  # only administrators set them
 
 
@@ -62,6 +64,7 @@ async def tokens() -> Response:
         data,
         lookalikes=services().owners.lookalikes(),
         hosts=hosts,
+        renewal_days=_renewal_days,
         sees_people=sees_people,
         creator=creator,
         creators=sorted({token.creator for token in visible if token.creator}) if sees_people else (),
@@ -79,17 +82,12 @@ async def create_page(viewer: Viewer, form: Form, error: BaseException | None) -
             viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], certificate=known
         )
     if known is None:
-        return await _form_page(viewer, TokenParams(username=viewer.owner, scope=(Scope.READ,), duration="90d"))
+        params = TokenParams(username=viewer.owner, scope=(Scope.READ,))
+        return await _form_page(viewer, services().tokens.default_validity(params, _DEFAULT_DAYS))
     names = tuple(str(one) for one in known.identifiers)
     purpose = f"hosts with {title_of(known)}"[:100]
-    params = TokenParams(
-        username=known.owner,
-        scope=(Scope.READ,),
-        duration="365d",
-        domains=names,
-        purpose=purpose,
-        renewable_for=RENEWABLE_FOR if services().tokens.keep(formats.RENEWED_TOKENS) else "",
-    )
+    params = TokenParams(username=known.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
+    params = services().tokens.default_validity(params, _YEAR_DAYS, HOST_RENEWABLE_DAYS)
     return await _form_page(viewer, params, certificate=known)
 
 
@@ -159,6 +157,7 @@ async def rotate(viewer: Viewer, form: Form) -> Response:
             raise InvalidRequest(
                 "team members can't obtain a token that never expires: use Replace, and set 'Valid for'"
             )
+        services().tokens.check_lifetime(old)
         if not (host_of(old) and old.scope == (Scope.READ,)):  # a host is found by the purpose of its token
             purpose = with_maker(purpose, viewer.name)
     token, bearer = await services().tokens.rotate(
@@ -176,9 +175,9 @@ async def limit(viewer: Viewer, form: Form) -> Response:
 
 @submitted(routes, "token-renewal", "token.allow_renewal")
 async def allow_renewal(viewer: Viewer, form: Form) -> Response:
-    """Let the holder of a token renew it for a year from now on."""
+    """Let the holder of a token renew it for a year from now on, or for as long as its team allows."""
     old = _managed(viewer, form)
-    note_token(await services().tokens.allow_renewal(old.id, _MORE), old)
+    note_token(await services().tokens.allow_renewal(old.id, f"{_renewal_days(old)}d"), old)
     return go_to("tokens", said="token-renewable")
 
 
@@ -306,6 +305,10 @@ def _state(token: Token, now: datetime) -> tuple[str, str]:
         return "bad", "Expired" if ends else "Unreadable"
     soon = (ends - now).total_seconds() < _SOON
     return ("warn", "Expires soon") if soon else ("good", "Valid")
+
+
+def _renewal_days(token: Token) -> int:
+    return services().tokens.allowed_days(token.username, _YEAR_DAYS)
 
 
 def _needs_more(token: Token, now: datetime) -> bool:

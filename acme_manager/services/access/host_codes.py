@@ -17,7 +17,6 @@ import attrs
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.domain import formats
 from acme_manager.domain.audit import actor_name
 from acme_manager.domain.certificate import OWNER, Access, Certificate, certificate_from_json, compared_name
 from acme_manager.domain.invitation_code import InvitationCode
@@ -41,9 +40,9 @@ from acme_manager.services.state import State
 from acme_manager.storage import keys
 from acme_manager.structure import Gently
 
-RENEWABLE_FOR = "2y"
+HOST_RENEWABLE_DAYS = 730
 """For how long a host may renew its token."""
-_DURATION = "90d"
+_HOST_TOKEN_DAYS = 90
 PURPOSE = "host "
 """How the purpose of a host's own token begins."""
 _NOT_YOU = "If that was not you: have that host removed on the server's page Hosts, and the key replaced"
@@ -105,16 +104,11 @@ class HostCodes:
         certificate, purpose, by = self.certificate(invitation), purpose_of(host), f"{by}, by '{host}'"
         if present is None:
             names, issuers = patterns_of(certificate)
+            params = TokenParams(
+                username=certificate.owner, purpose=purpose, scope=(Scope.READ,), domains=names, issuers=issuers
+            )
             token, bearer = await self.tokens.create(
-                TokenParams(
-                    username=certificate.owner,
-                    purpose=purpose,
-                    scope=(Scope.READ,),
-                    domains=names,
-                    issuers=issuers,
-                    duration=_DURATION,
-                    renewable_for=RENEWABLE_FOR if self.tokens.keep(formats.RENEWED_TOKENS) else "",
-                ),
+                self.tokens.default_validity(params, _HOST_TOKEN_DAYS, HOST_RENEWABLE_DAYS),
                 (certificate.key,),
                 by=actor_name(invitation.actor, invitation.actor_purpose),
             )

@@ -84,6 +84,8 @@ class Teams:
             current = self.base.state.team(owner)
             team = change(current).normalized()
             _check(owner, team)
+            if team.max_token_days and self.base.ring.format() < formats.TOKEN_LIFETIMES:
+                raise Conflict("a team can have a maximum token lifetime once every node runs this version")
             self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
             if owner not in self.owners.all():
                 self.owners.check_new(owner, "owner")
@@ -119,7 +121,7 @@ def _check(owner: str, team: Team) -> None:
         complaints.collect(check_effort, getattr(team, field), field)
     for pattern in team.issuers:
         complaints.collect(check_issuer_pattern, pattern, "issuers")
-    for field in ("most_certificates", "orders_a_week"):
+    for field in ("most_certificates", "orders_a_week", "max_token_days"):
         if getattr(team, field) < 0:
             complaints.add(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
     complaints.raise_if_any()

@@ -49,6 +49,7 @@ from acme_manager.domain.token import (
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.ports import Cluster
 from acme_manager.services.access.owners import Owners
+from acme_manager.services.access.token_lifetime import allowed_days, check_lifetime
 from acme_manager.services.access.token_updates import ALL_FIELDS, with_current_values
 from acme_manager.services.access.token_writer import TokenWriter, places_of
 from acme_manager.services.audit.log import Audit
@@ -134,6 +135,21 @@ class Tokens:
             await self._writer.write(token, old)
             return token, bearer_value(token_id, secret)
 
+    def check_lifetime(self, token: Token) -> None:
+        """Raise InvalidRequest if a token exceeds the maximum token lifetime of its team."""
+        check_lifetime(self._state.team(token.username), token, self._clock.now())
+
+    def allowed_days(self, owner: str, days: int) -> int:
+        """Return `days`, or the maximum token lifetime of the owner's team if that is shorter."""
+        return allowed_days(self._state.team(owner), days)
+
+    def default_validity(self, params: TokenParams, days: int, renewable_days: int = 0) -> TokenParams:
+        """Return a request with this `duration` and `renewable_for`, as far as its team and all nodes allow."""
+        days = self.allowed_days(params.username, days)
+        renewable_days = self.allowed_days(params.username, renewable_days)
+        is_renewable = renewable_days > days and self.keep(formats.RENEWED_TOKENS)
+        return attrs.evolve(params, duration=f"{days}d", renewable_for=f"{renewable_days}d" if is_renewable else "")
+
     def _require_unexpired(self, token: Token) -> None:
         """Raise Conflict if a new secret with the token's expiry date would be useless."""
         if has_expired(token, self._clock.now()):
@@ -165,6 +181,8 @@ class Tokens:
                     "this token has ended, and can't be renewed: replace it, and give its holder the new one"
                 )
             token = allowed(token, None if more is None else self._clock.now() + more)
+            if more is not None:
+                self.check_lifetime(token)
             await self._writer.change(token, version)
             return token
 
@@ -418,6 +436,8 @@ class Tokens:
             token = attrs.evolve(with_validity_of(token, old), expires=token.expires)
         if "renewable_for" in sent:
             token = allowed(token, None if terms.renewable is None else at + terms.renewable)
+        if old is None or old.username != token.username or "duration" in sent or "renewable_for" in sent:
+            self.check_lifetime(token)
         await self._writer.write(token, old)
         return token, bearer_value(token_id, secret)
 

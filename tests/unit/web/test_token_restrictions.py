@@ -2,13 +2,14 @@
 
 import re
 
+from acme_manager.domain import formats
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries
-from tests.unit.api.world import open_api
+from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import token_wish
 from tests.unit.web.browser import Browser, administrator
-from tests.unit.web.test_teams import member
+from tests.unit.web.test_teams import GROUP, member
 from tests.unit.web.test_tokens import secret_of, status_of
 
 
@@ -81,3 +82,37 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         assert "only the scope 'report'" in login.text
         listed = (await (await administrator(api)).get("tokens")).text
         assert ("No access to certificates" in listed, "can still see" in listed) == (True, False)
+
+
+async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
+    async with member() as desk:
+        api, tokens = desk.api, desk.api.services.tokens
+        older, _ = await tokens.create(token_wish(username="shop", duration="1y"))
+        foreign, _ = await tokens.create(token_wish(username="blog"))
+
+        async def as_administrator(method, path, **body):
+            return (await api.client.open(f"/api/v1/{path}", method=method, json=body, headers=ADMIN)).status_code
+
+        with monkeypatch.context() as mixed:
+            mixed.setattr(api.world.cluster, "format", lambda: formats.TOKEN_LIFETIMES - 1)
+            assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 409
+        assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 204
+        assert await as_administrator("PUT", "team/shop", groups=[GROUP]) == 204, "the limit stays"
+
+        assert "at most 30 days" in (await submit(desk.browser, "token-create", duration="100y")).wrong()["duration"]
+        renewable = await submit(desk.browser, "token-create", duration="1d", renewable_for="31d")
+        assert list(renewable.wrong()) == ["renewable_for"]
+        assert (await submit(desk.browser, "token-create")).status == 200, "the form suggests an allowed lifetime"
+        assert (await submit(desk.browser, "token-rotate", older)).status == 400
+        assert (await submit(desk.browser, "token-replace", older, duration="200d")).status == 400
+        assert await as_administrator("POST", "token", username="shop", scope=["read"]) == 400
+        assert await as_administrator("PUT", "token", id=foreign.id, username="shop") == 400
+        assert await as_administrator("POST", f"token/{older.id}/rotate") == 200
+
+        host = await enroll(desk, "laptop")
+        assert (host.duration, host.renewal) == ("30d", None)
+        assert await as_administrator("PUT", f"token/{host.id}/renewal", renewable_for="1y") == 400
+        page = await desk.browser.get(f"tokens?q={host.id}")
+        assert "Renewable for 30 days" in page.text
+        await desk.browser.submit(page.form("token-renewal"))
+        assert tokens.get(host.id).renewal.until == host.expires
