@@ -68,6 +68,8 @@ _ON_VAULT_TOO = (
     "tests/integration/agent/test_fleet.py",
     "tests/integration/agent/test_new_key_after_revocation.py",
     "tests/integration/issuance/test_crl_warnings.py",
+    "tests/integration/issuance/test_csr_identities.py",
+    "tests/integration/issuance/test_private_ca_faults.py",
     "tests/integration/issuance/test_private_ca_standards.py",
 )
 SIGNALS = (signal.SIGINT, signal.SIGTERM)

@@ -9,12 +9,14 @@ import math
 from collections.abc import Sequence
 from secrets import token_hex
 
+from cryptography import x509
 from msgspec.structs import replace
 from typing_extensions import override
 
 from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.keys import read_private_key, spki
 from acme_manager.domain.order import AcmeStatus, CaOrder
-from acme_manager.errors import DirectoryUnavailable, StorageUnavailable
+from acme_manager.errors import DirectoryUnavailable, IssuanceFailed, StorageUnavailable
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.paced import PacedIssuer
 from acme_manager.issuance.pki_engine import Engine, PrivateCa, format_serial
@@ -88,7 +90,10 @@ class PkiIssuer(PacedIssuer):
     async def revoke(
         self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
     ) -> bool:
-        return await self.ca.revoke(self._leaf(certificate))
+        leaf = self._leaf(certificate)
+        if private_key and not _is_key_of(leaf, private_key):
+            raise IssuanceFailed(f"issuer '{self.config.name}': the private key does not belong to the certificate")
+        return await self.ca.revoke(leaf)
 
     @override
     async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
@@ -101,3 +106,10 @@ class PkiIssuer(PacedIssuer):
     @override
     async def trust(self) -> Trust:
         return await self.ca.trust()
+
+
+def _is_key_of(leaf: x509.Certificate, private_key: str) -> bool:
+    try:
+        return spki(read_private_key(private_key)) == spki(leaf)
+    except ValueError:
+        return False

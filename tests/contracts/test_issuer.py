@@ -1,4 +1,4 @@
-"""What every adapter of ports.Issuer keeps to: the ACME one on a real CA, and the one in memory that tests use."""
+"""What every adapter of ports.Issuer keeps to: ACME on a real CA, vault-pki on a real engine, and the one in memory."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from pathlib import Path
 import attrs
 import pytest
 
+from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.keys import KeyType, belong_together, certificate_id, describe, key_to_pem, make_key
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports import Challenge, Issuer, PlacedOrder, Step, Trace
+from tests.contracts.conftest import held
 from tests.fakes.ca import MemoryCa
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import make_foreign_leaf, make_request, opened
+from tests.integration.issuance.pki_site import create_engine, open_engines
+from tests.parts.openbao import openbao
 from tests.parts.pebble import pebble
 
 
@@ -49,13 +53,41 @@ class Diary:
         self.lines.append(step)
 
 
-@pytest.fixture(params=["memory", "acme"])
-async def issuer(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Issuer]:
-    if request.param == "memory":
+@asynccontextmanager
+async def server_with_engine(folder):
+    async with openbao(folder) as bao:
+        await create_engine(bao)
+        yield bao
+
+
+@pytest.fixture(scope="module")
+def pki_server(tmp_path_factory):
+    with held(server_with_engine(tmp_path_factory.mktemp("pki"))) as bao:
+        yield bao
+
+
+@pytest.fixture(params=["memory", "acme", VAULT_PKI])
+def adapter(request):
+    """Return the adapter's name and, for vault-pki, its server. That can't start inside a test's event loop."""
+    return request.param, request.getfixturevalue("pki_server") if request.param == VAULT_PKI else None
+
+
+@pytest.fixture
+async def issuer(adapter, tmp_path: Path) -> AsyncIterator[Issuer]:
+    kind, bao = adapter
+    if kind == VAULT_PKI:
+        async with open_engines(bao) as make_issuer:
+            yield make_issuer(IssuerConfig(name="private", type=VAULT_PKI, role="open"))
+        return
+    if kind == "memory":
         yield MemoryCa()
         return
     async with pebble(tmp_path, always_valid=True) as ca, opened(ca.directory, tmp_path, ca=ca.ca_pem) as acme:
         yield acme
+
+
+async def url_scheme(issuer):
+    return "vault:" if (await issuer.facts()).private_ca else "https://"
 
 
 async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Issuer) -> None:
@@ -64,17 +96,20 @@ async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Is
     assert belong_together(issued.chain, request.csr)
     assert set(describe(issued.chain).names) == set(request.identifiers)
     assert issued.chain.count("BEGIN CERTIFICATE") >= 2
-    assert issued.url.startswith("https://")
+    assert issued.url.startswith(await url_scheme(issuer))
 
 
 async def test_an_order_is_told_before_anything_of_it_is_visible(issuer: Issuer) -> None:
     diary = Diary()
     await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
     told = [line for line in diary.lines if line in {"plan", "placed", "present", "take away", Step.ISSUED}]
+    (order,) = diary.placed
+    assert order.url.startswith(await url_scheme(issuer))
+    if (await issuer.facts()).private_ca:  # it asks for no proof
+        assert (told, order.traces) == (["placed", Step.ISSUED], ())
+        return
     assert told[:3] == ["plan", "placed", "present"]
     assert "take away" in told
-    (order,) = diary.placed
-    assert order.url.startswith("https://")
     assert [trace["name"] for trace in order.traces] == ["a.example.test"]
 
 
@@ -93,15 +128,21 @@ async def test_an_order_that_another_process_placed_is_taken_up_and_cleaned_up_a
     (order,) = first.placed
     issued = await obtain(issuer, request, second, placed=second.on_placed, step=second.on_step, resume=order)
     assert belong_together(issued.chain, request.csr)
-    assert {one.url for one in second.placed} <= {order.url}
-    assert "take away" in second.lines
+    if not (await issuer.facts()).private_ca:  # that keeps no orders, and leaves nothing to clean up
+        assert {one.url for one in second.placed} <= {order.url}
+        assert "take away" in second.lines
 
 
 async def test_a_finished_order_gives_the_same_certificate_again(issuer: Issuer) -> None:
     request, diary, again = make_request("a.example.test"), Diary(), Diary()
     issued = await obtain(issuer, request, diary, placed=diary.on_placed, step=diary.on_step)
     (order,) = diary.placed
-    assert await obtain(issuer, request, again, placed=again.on_placed, step=again.on_step, resume=order) == issued
+    repeated = await obtain(issuer, request, again, placed=again.on_placed, step=again.on_step, resume=order)
+    if (await issuer.facts()).private_ca:  # it keeps no orders, and signs the same request again
+        assert belong_together(repeated.chain, request.csr)
+        assert describe(repeated.chain).names == describe(issued.chain).names
+    else:
+        assert repeated == issued
 
 
 async def test_an_order_may_name_a_certificate_that_it_replaces_whatever_the_ca_makes_of_that(issuer: Issuer) -> None:
@@ -118,7 +159,7 @@ async def test_a_ca_says_who_we_are_and_whether_it_can_be_asked_about_renewal(is
     issued = await obtain(issuer, make_request("a.example.test"), diary, placed=diary.on_placed, step=diary.on_step)
     facts = await issuer.facts()
     assert facts == await issuer.facts()
-    assert facts.account.startswith("https://")
+    assert facts.account.startswith(await url_scheme(issuer))
     info = await issuer.renewal_info(certificate_id(issued.chain))
     assert info is None or (facts.renewal_info and info.start < info.end)
     assert await issuer.renewal_info(certificate_id(make_foreign_leaf())) is None

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import attrs
 import pytest
 
 from acme_manager.domain.causes import REFUSED_KEY, classify
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.errors import InvalidRequest, IssuerUnavailable
+from acme_manager.errors import CertificateRejected, InvalidRequest, IssuerUnavailable
+from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.fakes.unusual_csr import (
     BMP_STRING,
@@ -108,3 +110,19 @@ async def test_interrupted_order_with_hidden_name_is_dropped_by_next_leader(monk
         assert world.ca.requests == []
         assert world.ca.issued == {}
         assert await world.issuing.open_orders.order_records.read_all() == []
+
+
+async def test_spooled_certificate_without_a_requested_name_is_not_stored(tmp_path):
+    storage, ca = MemoryStorage(FixedClock()), MemoryCa(failing(IssuerUnavailable("down"), at="finalize"))
+    async with open_world(storage, ca=ca, spool=tmp_path) as world:
+        with pytest.raises(IssuerUnavailable):
+            await world.certificates.request(ALICE, wish(san="www.example.com"))
+        record = world.issuing.open_orders.of(ID)
+        incomplete = ca._sign(attrs.evolve(record.request, identifiers=record.request.identifiers[:1]))
+        world.issuing.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
+
+        with pytest.raises(CertificateRejected, match=r"does not cover www\.example\.com"):
+            await world.certificates.request(ALICE, wish(san="www.example.com"))
+        assert len(world.state.certificates) == 0
+        stored = await world.certificates.request(ALICE, wish(san="www.example.com"))
+        assert stored.cert not in incomplete
