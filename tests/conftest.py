@@ -23,10 +23,13 @@ from acme_manager import logs
 from acme_manager.warned import memory
 from tests.fakes.clock import virtual_clock
 from tests.parts.kept import kept_servers
+from tests.parts.private_network import enter_private_network
 from tests.parts.program import PACKAGES, PATH, NotInstalled
 from tests.parts.zygote import forked_servers
 
 _LONGEST_FOLDER = 32  # of 107 bytes for the path of a socket
+
+_HAS_PRIVATE_NETWORK = enter_private_network()
 
 os.environ["PATH"] = PATH
 # Tests name their folders in commands as they are, and have sockets in them, whose paths can't be long.
@@ -80,6 +83,15 @@ def silent_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
             if name.startswith(_FOREIGN) or name.upper() in _PROXIES:
                 environment.delenv(name)
         environment.setenv("SSL_CERT_FILE", str(one_ca))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_services_of_the_machine() -> Iterator[None]:
+    """Without a private network, which takes root, let the agent in this process discover no services at all."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not _HAS_PRIVATE_NETWORK:
+            patch.setattr("acme_manager.client.checks.services.listeners", list)
         yield
 
 

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 
 import pytest
 import structlog
+import trio
+import trio.testing
 
 from acme_manager.client.checks import listeners
 from acme_manager.client.checks.listeners import Readers, Service
+from tests.parts.hosts import why_no_hosts
+from tests.parts.program import PATIENCE
 
 HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
 ID = "0123456789ab" + "c" * 52
@@ -101,3 +106,62 @@ async def test_an_agent_that_is_not_root_says_once_that_it_can_not_look(monkeypa
     assert [line["event"] for line in logged] == [
         "without root, only services in a certificate's 'check' (host:port) are sure to be seen"
     ]
+
+
+@pytest.mark.parametrize(
+    "group",
+    [
+        f"/system.slice/web.service/libpod-payload-{ID}",  # Quadlet
+        f"/kubepods/burstable/pod74c13223-5a00-11e9-b385-42010a80018d/{ID}",  # the kubelet's cgroupfs driver
+    ],
+)
+def test_container_is_recognized_by_its_cgroup(proc: Proc, group: str) -> None:
+    proc.process(10, "nginx", group)
+    assert listeners.service_of(10) == Service(container=ID[:12])
+
+
+@pytest.mark.parametrize("program", ["conmon", "passt.avx2"])
+def test_port_forwarder_of_podman_is_no_service(proc: Proc, program: str) -> None:
+    proc.process(10, program, f"/machine.slice/libpod-conmon-{ID}.scope", 1)
+    proc.listen(1, "00000000", 443)
+    assert found() == {}
+
+
+def test_dual_stack_socket_is_probed_over_ipv4_if_ipv6_is_disabled(proc: Proc) -> None:
+    proc.process(10, "haproxy", "/system.slice/haproxy.service", 1)
+    proc.listen(1, "0" * 32, 443)
+    (proc.root / "net-host/if_inet6").write_text("")
+    assert found() == {"haproxy": ("127.0.0.1", 443)}
+
+
+def test_confined_agent_does_not_enter_the_networks_of_containers(proc: Proc) -> None:
+    proc.process(1, "systemd", "/init.scope", network="machine")
+    proc.process(13, "caddy", f"/system.slice/docker-{ID}.scope", 4, network="inside")
+    proc.listen(4, "00000000", 443, network="inside")
+    assert found() == {}
+
+
+@pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create namespaces")
+def test_tests_run_in_a_network_without_a_way_out() -> None:
+    assert "lo" in {name for _, name in socket.if_nameindex()}
+    assert len(Path("/proc/thread-self/net/route").read_text().splitlines()) <= 1, "there are no routes"
+
+
+@pytest.mark.skipif(bool(why_no_hosts()), reason="only root can use fanotify and mount folders")
+async def test_reader_is_heard_under_another_path(tmp_path: Path) -> None:
+    for folder in ("host", "container"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "host/www.crt").write_text("certificate")
+    send, heard = trio.open_memory_channel[str](10)
+    readers = Readers(lambda _service, identity: send.send_nowait(identity))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readers.run)
+        await trio.testing.wait_all_tasks_blocked()
+        if not nursery.child_tasks:
+            pytest.skip("this kernel has no fanotify")
+        readers.watch("www", [tmp_path / "host/www.crt"])
+        script = "mount --bind host container; cat container/www.crt"
+        await trio.run_process(["unshare", "--mount", "sh", "-ec", script], cwd=tmp_path, capture_stdout=True)
+        with trio.fail_after(PATIENCE):
+            assert await heard.receive() == "www"
+        nursery.cancel_scope.cancel()
