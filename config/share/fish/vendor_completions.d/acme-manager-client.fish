@@ -8,6 +8,7 @@ complete -c acme-manager-client -n __fish_is_first_arg -a revoke -d 'Revoke cert
 complete -c acme-manager-client -n __fish_is_first_arg -a delete -d 'Delete certificates on the server and their files on this host, after asking.'
 complete -c acme-manager-client -n __fish_is_first_arg -a report -d 'Send the certificates in files, folders or nmap\'s XML output to the server, for discovery.'
 complete -c acme-manager-client -n __fish_is_first_arg -a deliver -d 'Deliver certificates to destinations now; with -dry-run, test the log-in and say what would change.'
+complete -c acme-manager-client -n __fish_is_first_arg -a upgrade -d 'Install the server\'s version of the agent, if that is newer; with -dry-run, only compare them.'
 complete -c acme-manager-client -o client.check-config-interval -x -d 'How often to check the configuration, the server and the installed files.'
 complete -c acme-manager-client -o client.cleanup-enabled -d 'Remove files that the agent wrote for certificates that are neither on the server nor in the configuration.'
 complete -c acme-manager-client -o client.cleanup-interval -x -d 'How often to remove such files.'
