@@ -68,7 +68,7 @@ def _expired(why: Condition, *, renewable: bool) -> Condition:
     nothing = why.code in {Code.LATE, Code.ARRIVING, Code.ISSUED, Code.UNSEEN, Code.FINE}
     if renewable and (nothing or why.code is Code.DUE):
         why = replace(why, advice=why.advice or _RENEW_NOW, remedy=Remedy.RENEW)
-    sentence = "It has expired." if nothing else f"It has expired. {why.sentence}"
+    sentence = EXPIRED_SENTENCE if nothing else f"{EXPIRED_SENTENCE} {why.sentence}"
     return replace(why, code=Code.EXPIRED, tone=Tone.BAD, sentence=sentence)
 
 
@@ -272,6 +272,7 @@ _BUTTONS = {
     "wrong_certificate": Remedy.RENEW,
 }
 _LOOK = "An agent on its host finds out what the services there show. Name others in its 'check'."
+EXPIRED_SENTENCE = "It has expired."
 _RENEW_NOW = "Renew it now, or wait for the next attempt."
 
 

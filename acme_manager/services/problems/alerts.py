@@ -14,6 +14,7 @@ from acme_manager.domain.causes import Cure
 from acme_manager.domain.certificate import EVERYTHING
 from acme_manager.domain.condition import Code, Tone
 from acme_manager.domain.forecast import Forecast
+from acme_manager.domain.judging import EXPIRED_SENTENCE
 from acme_manager.domain.names import zone_of
 from acme_manager.domain.notices import Trouble
 from acme_manager.domain.operation import Operation, OperationState
@@ -196,7 +197,10 @@ def _in_words(group: CaseGroup, issuer: str, *, alone: bool) -> str:
     names = [one.title for one in group.cases[:_NAMED]]
     names += [f"{group.count - _NAMED:,} more"] if group.count > _NAMED else []
     listed = "" if alone else f"\n\nCertificates from {issuer}: {', '.join(names)}"
-    return f"{group.condition.sentence}\n{group.condition.advice}".strip() + listed
+    # A notification has no page around it that says which certificate "it" is.
+    expired = f"{group.count:,} certificates have expired." if group.count > 1 else f"{names[0]} has expired."
+    sentence = group.condition.sentence.replace(EXPIRED_SENTENCE, expired)
+    return f"{sentence}\n{group.condition.advice}".strip() + listed
 
 
 _TITLES = {

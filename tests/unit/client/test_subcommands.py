@@ -12,6 +12,7 @@ import attrs
 import pytest
 
 from acme_manager.client.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.client.server.manager import ManagerRefused
 from acme_manager.client.subcommands import NotConfirmed, Subcommands
 from acme_manager.errors import NotFound
 from tests.unit.client.world import Host, host
@@ -231,3 +232,15 @@ async def test_the_tokens_acme_key_comes_with_lines_for_the_client_that_somebody
     assert host.server.calls == []
     with pytest.raises(NotFound, match="choose one of: certbot, 'certbot for nginx', "):
         await subcommands.run("acme-key", ("iis",))
+
+
+async def test_renew_on_a_pull_only_host_says_where_to_renew(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.configure(WWW)
+    await host.run()
+
+    async def refuse(*_: object) -> None:
+        raise ManagerRefused("invalid scope, missing 'update' scope", 403)
+
+    monkeypatch.setattr(type(host.server), "renew", refuse)
+    with pytest.raises(ManagerRefused, match=r"only fetches certificates .*: renew the certificate on its page"):
+        await Subcommands(runner=host.runner(pull_only=True)).run("renew", [NAME])

@@ -62,6 +62,16 @@ async def test_only_what_has_expired_is_said_to_have_expired() -> None:
             assert await told(world) == {"certificates renewal test shop.test": title}
 
 
+async def test_notification_about_expired_certificates_begins_with_a_noun() -> None:
+    async with open_world() as world:
+        with world.services.catalogue.following(), world.services.reports.following():
+            for name, beginning in (("a.shop.test", "a.shop.test has"), ("b.shop.test", "2 certificates have")):
+                stored = await world.certificates.request(ALICE, wish(domain=name))
+                world.state.publish(replace(stored.certificate, expires=format_time(NOW - timedelta(hours=1))))
+                (alert,) = world.services.alerts.of(await world.services.alerts.look(), None).values()
+                assert alert.detail.startswith(f"{beginning} expired.")
+
+
 async def test_a_message_has_the_causes_that_the_home_page_has() -> None:
     async with open_world() as world:
         with world.services.catalogue.following(), world.services.reports.following():

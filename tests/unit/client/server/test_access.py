@@ -20,6 +20,7 @@ from acme_manager.client.flags import ClientFlags
 from acme_manager.client.server.access import CREDENTIAL, access
 from acme_manager.client.server.manager import Access, why_none
 from acme_manager.config.model import Flags, TlsConfig
+from acme_manager.connection_errors import NEEDS_CERTIFICATE
 from acme_manager.connections import Connections
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.domain.token import bearer_value
@@ -256,3 +257,15 @@ def test_the_unit_s_file_is_read_each_time_and_an_agent_that_may_not_read_it_has
         assert read(environ, token_file=str(file)).token == bearer_value("id", secret)
     with pytest.raises(ConfigInvalid, match="can't be read"):
         read(token_file="/nowhere")
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"for_setup": True}, "set -client.tls-cert-file and -client.tls-key-file for `setup`, and run it again"),
+        ({"client_certificate_file": "/host.crt"}, "refused /host.crt. Append the intermediate certificates"),
+    ],
+)
+def test_advice_about_a_client_certificate_depends_on_what_is_set(settings, advice):
+    way = Access(urls=("https://acme.test/api/v1",), token="token", **settings)
+    assert advice in why_none("the server", httpx.ReadError(NEEDS_CERTIFICATE), way)
