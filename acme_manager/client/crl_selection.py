@@ -183,6 +183,6 @@ def _is_equivalent(installed: Crl, offered: Crl) -> bool:
         return True
     if installed.number != offered.number or installed.next_update is None or offered.next_update is None:
         return False
-    if abs(installed.next_update - offered.next_update) > _SAME_EXPIRY:
+    if offered.next_update > installed.next_update + _SAME_EXPIRY:
         return False
     return installed.serials() == offered.serials()

@@ -31,7 +31,7 @@ async def parse_crl(pem: str) -> Crl:
 
 
 async def store_additions(
-    engine: Engine, records: CaRecords, authority: Authority, entries: Mapping[int, datetime], now: datetime
+    engine: Engine, records: CaRecords, authority: Authority, entries: Mapping[int, datetime]
 ) -> None:
     """Add serial numbers, with their revocation dates, to the CRL of a CA. Raises IssuanceFailed, Unavailable."""
     assert authority.crl is not None, "only a CA with a CRL gets additions"
@@ -48,19 +48,21 @@ async def store_additions(
         }
         pem = (await engine.ask("POST", f"issuer/{authority.issuer_id}/sign-revocation-list", request))["crl"]
         if start == 0:  # an addition that can't be merged would stop the publication of the CRL
-            await merge_additions(engine, authority.issuer_id, authority.crl, [pem], now)
+            await merge_additions(engine, authority.issuer_id, authority.crl, [pem])
         expiry = authority.certificate.not_valid_after_utc
         await records.add_addition(CrlAddition(crl_scope=authority.crl_scope, pem=pem, ca_expiry=expiry))
 
 
-async def merge_additions(engine: Engine, issuer_id: str, crl: Crl, additions: Sequence[str], now: datetime) -> Crl:
-    """Return a CRL with the number and expiry of the engine's CRL, and with the entries of the additions as well."""
-    validity = min(max(crl.next_update - now, crl.lifetime / 2), crl.lifetime)  # this node's clock may be wrong
+async def merge_additions(engine: Engine, issuer_id: str, crl: Crl, additions: Sequence[str]) -> Crl:
+    """Return a CRL with the number and lifetime of the engine's CRL, and with the entries of the additions as well.
+
+    The lifetime starts anew, by the engine's clock. With a shorter lifetime, hosts would warn of the expiry later.
+    """
     pem = crl.pem
     for start in range(0, len(additions), _ADDITIONS_PER_MERGE):
         request = {
             "crl_number": crl.number,
-            "next_update": f"{max(1, round(validity.total_seconds()))}s",
+            "next_update": f"{crl.lifetime.total_seconds():.0f}s",
             "crls": [pem, *additions[start : start + _ADDITIONS_PER_MERGE]],
         }
         pem = (await engine.ask("POST", f"issuer/{issuer_id}/resign-crls", request))["crl"]

@@ -18,6 +18,7 @@ from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.house_ca import newest_root
 from acme_manager.domain.operation import plain_serial
 from acme_manager.domain.pem_files import certificates_in
+from acme_manager.domain.planning import life_of
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports import Trust
@@ -277,7 +278,12 @@ class PrivateCas:
     async def _require_unused(self, ca: EngineCa, published: Published, root: Authority) -> None:
         """Raise Conflict if hosts would refuse a current certificate. If any is under an old root, the oldest are."""
         issuers = {name for name, other in self._by_issuer().items() if other is ca}
-        managed = [record async for record in self._base.state.certificates.each() if record.actual_issuer in issuers]
+        now = self._base.clock.now()
+        managed = list[Certificate]()
+        async for record in self._base.state.certificates.each():
+            life = life_of(record) if record.actual_issuer in issuers else None
+            if life is not None and life.end > now:
+                managed.append(record)
         for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
             if await self._depends_on(record, published, root):
                 raise Conflict(
@@ -288,7 +294,7 @@ class PrivateCas:
     async def _depends_on(self, record: Certificate, published: Published, root: Authority) -> bool:
         stored, _ = await self._store.read_version(record.id)
         certificate = next(certificates_in(stored.cert), None) if stored else None
-        if certificate is None or certificate.not_valid_after_utc <= self._base.clock.now():
+        if certificate is None:
             return False
         return _trusted_roots_of(certificate, published.authorities) == {root.certificate}
 

@@ -206,7 +206,7 @@ class Publication:
 
     async def _merge(self, issuer_id: str, crl: Crl, additions: Sequence[str]) -> Crl:
         try:
-            return await merge_additions(self._engine, issuer_id, crl, additions, self._clock.now())
+            return await merge_additions(self._engine, issuer_id, crl, additions)
         except IssuanceFailed as error:
             self.merge_error = str(error)
             raise

@@ -91,7 +91,7 @@ class CaRevoker:
         if self._storage_format() < formats.CRL_ADDITIONS:
             raise Conflict("revoking a serial number without its certificate needs this release on all nodes")
         try:
-            await store_additions(self._engine, self._records, authority, entries, self._clock.now())
+            await store_additions(self._engine, self._records, authority, entries)
         except AccountRefused as error:
             paths = f'"{self._path}/issuer/+/sign-revocation-list" and "{self._path}/issuer/+/resign-crls"'
             raise RevocationFailed(

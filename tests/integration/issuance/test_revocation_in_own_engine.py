@@ -7,10 +7,12 @@ import json
 import attrs
 import httpx
 from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.domain.ca_hierarchy import to_pem
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+from acme_manager.domain.keys import KeyType, common_name, key_to_pem, make_key
 from acme_manager.domain.token import Scope
 from acme_manager.structure import together
 from scripts.manual import blocks
@@ -30,14 +32,18 @@ path "pki/revoke" { capabilities = ["update"] }
 """
 ROTATE = 'path "pki/crl/rotate" { capabilities = ["read"] }\n'
 [ADD_TO_CRL] = (block.text for block in blocks("docs/revocation.md") if block.language == "hcl")
+SIGN_CRL, MERGE_CRLS = ADD_TO_CRL.strip().splitlines()
 TOO_LARGE = "1 error occurred:\n\t* error storing CRL: put failed due to value being too large; got 1072840 bytes\n\n"
 UNKNOWN_SERIAL = 0x0FA0_0003
 
 
 async def issue_directly(bao: OpenBao, name: str, role: str = "clients", uri: str = "") -> x509.Certificate:
     """Issue a certificate that the server never hears of."""
-    request = {"common_name": name, "key_type": "ec", "uri_sans": uri}
-    issued = await bao.api("POST", f"pki/issue/{role}", request)
+    csr = x509.CertificateSigningRequestBuilder(common_name(name))
+    if uri:
+        csr = csr.add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
+    pem = csr.sign(make_key(KeyType.EC256), SHA256()).public_bytes(Encoding.PEM).decode()
+    issued = await bao.api("POST", f"pki/sign/{role}", {"csr": pem})
     return x509.load_pem_x509_certificate(issued["data"]["certificate"].encode())
 
 
@@ -66,8 +72,10 @@ async def test_revocations_are_published_by_every_node_or_fail_with_advice(tmp_p
                 await unknown_serial_is_added_to_the_crl(bao, leader, other, monkeypatch)
             with case("an agent's CRL"):
                 await only_a_signed_crl_restores_revocations(bao, leader)
+            with case("records of the last release, and revocations in the engine"):
+                await leader_reconciles_engine_and_storage(bao, leader)
             with case("the web UI"):
-                await pages_revoke_and_retire(bao, leader)
+                await pages_revoke_and_retire(bao, leader, monkeypatch)
             with case("roots"):
                 await revoked_roots_leave_the_bundle(bao, other)
 
@@ -144,7 +152,7 @@ async def unknown_serial_is_added_to_the_crl(bao: OpenBao, leader: CaNode, other
     serial = "0f:a0:00:03"
     assert_refused(await leader.as_admin("revocations", serial=serial), 400, "set 'force'")
     assert_refused(await leader.as_admin("revocations", serial=serial, force=True), 500, "sign-revocation-list")
-    await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL.strip().splitlines()[0])
+    await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + SIGN_CRL)
     assert_refused(await leader.as_admin("revocations", serial=serial, force=True), 500, "resign-crls")
     before = await other.listed_serials()
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
@@ -181,17 +189,28 @@ async def only_a_signed_crl_restores_revocations(bao: OpenBao, leader: CaNode) -
     ]
     request = {"crl_number": 99, "next_update": "1h", "revoked_certs": lost}
     earlier_crl = (await bao.api("POST", "pki/issuer/default/sign-revocation-list", request))["data"]["crl"]
-    await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE)
+    await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + MERGE_CRLS)
     assert (await report(crl=earlier_crl)).status_code == httpx.codes.INTERNAL_SERVER_ERROR
-    assert "resign-crls" in (await leader.api.services.private_cas.crl_problems())["crl pki"]
+    assert "a restore has lost" in (await leader.api.services.private_cas.crl_problems())["crl pki"]
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
-    assert (await report(crl=earlier_crl)).json()["restored"] > 0
+    assert (await report(crl=earlier_crl)).json()["restored"] == 1
     assert await leader.listed_serials() == before | {valid.serial_number, 7}
     assert await leader.api.services.private_cas.crl_problems() == {}
     assert (await report(crl=earlier_crl)).json() == {"droppable": [], "restored": 0}
 
 
-async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode) -> None:
+async def leader_reconciles_engine_and_storage(bao: OpenBao, leader: CaNode) -> None:
+    noted = await issue_directly(bao, "noted")
+    path = f"certificates/.acme-manager/house-ca-revoked/{noted.serial_number:x}"
+    await bao.write(path, {"owner": ".acme-manager", "pem": to_pem(noted)})
+    direct = await issue_directly(bao, "direct")
+    await bao.api("POST", "pki/revoke", {"certificate": to_pem(direct)})
+    assert await leader.api.services.private_cas.reconcile() == {"revoked again": 1, "copied": 1}
+    assert {noted.serial_number, direct.serial_number} <= await leader.listed_serials()
+    assert await leader.ca.records.revoked_certificate(direct.serial_number) == direct
+
+
+async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> None:
     admin = await administrator(leader.api)
     leaf = await issue_directly(
         bao, "pasted", uri="spiffe://example.com" + "/ns:a" * 30
@@ -209,6 +228,9 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode) -> None:
     await bao.api("POST", "pki/root/rotate/internal", {"common_name": "Next", "issuer_name": "next", "key_type": "ec"})
     await bao.api("POST", "pki/root/replace", {"default": "next"})
     assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "in-use")
+    with monkeypatch.context() as mixed_versions:
+        mixed_versions.setattr(leader.api.world.cluster, "format", lambda: 16)
+        assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "on all nodes")
     page = await admin.get(f"root-retire?issuer={CLIENT_ISSUER}&fingerprint={old['fingerprint']}")
     assert "said=root-retired" in (await admin.submit(page.form("root-retire"), typed="retire", force="on")).goes_to
     assert [root["retired"] for root in await leader.roots()] == [True, False]

@@ -211,6 +211,9 @@ async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
     publish(host, ca, [1], number=5)
     assert (await host.run()).code == OK
     assert host.text(CRL) == installed
+    publish(host, ca, [1], number=5, ahead=-DAY)  # from a node that has been running for longer
+    assert (await host.run()).code == OK
+    assert host.text(CRL) == installed
     longer = publish(host, ca, [1, 2], number=5)
     await host.run()
     assert host.text(CRL) == longer
