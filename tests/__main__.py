@@ -71,6 +71,8 @@ _ON_VAULT_TOO = (
     "tests/integration/issuance/test_csr_identities.py",
     "tests/integration/issuance/test_private_ca_faults.py",
     "tests/integration/issuance/test_private_ca_standards.py",
+    "tests/integration/issuance/test_revocation_in_own_engine.py",
+    "tests/integration/issuance/test_revocation_survives_restore.py",
 )
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _SKIPPED = re.compile(r"SKIPPED \[(\d+)\]")
