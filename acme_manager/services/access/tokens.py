@@ -7,7 +7,7 @@ import re
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -429,17 +429,27 @@ class Tokens:
             token = attrs.evolve(token, **{name: getattr(stored, name) for name in _OF_SECRET})
             await self._writer.change(token, version)
             return token, ""
+        token = self._with_validity(token, old, sent, None if terms.renewable is None else at + terms.renewable)
+        await self._writer.write(token, old)
+        return token, bearer_value(token_id, secret)
+
+    def _with_validity(
+        self, token: Token, old: Token | None, sent: Collection[str], renewable_until: datetime | None
+    ) -> Token:
+        """Return a token with the expiry date and renewal that the request has `sent`, or else with those of `old`.
+
+        Raises Conflict if the token would stay expired, and InvalidRequest if it would exceed its team's limit.
+        """
         if old is not None and "duration" not in sent:
             self._require_unexpired(old)
             token = with_validity_of(token, old)
         elif old is not None and token.expires != NEVER:
             token = attrs.evolve(with_validity_of(token, old), expires=token.expires)
         if "renewable_for" in sent:
-            token = allowed(token, None if terms.renewable is None else at + terms.renewable)
+            token = allowed(token, renewable_until)
         if old is None or old.username != token.username or "duration" in sent or "renewable_for" in sent:
             self.check_lifetime(token)
-        await self._writer.write(token, old)
-        return token, bearer_value(token_id, secret)
+        return token
 
     async def _destroy(self, token_id: str, places: Sequence[str]) -> None:
         """Purge all secrets of a token: an older one that is left would be valid again. So the latest one goes last."""
