@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import attrs
 import msgspec
 from quart import Blueprint, Response
@@ -13,12 +15,15 @@ from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
 from acme_manager.api.request import current_request, services
 from acme_manager.domain.ca_hierarchy import roots_of
-from acme_manager.domain.sizes import SERIALS
+from acme_manager.domain.pasted import refuse_private_keys
+from acme_manager.domain.sizes import BODY, SERIALS
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.private_ca.administration import Revoked, parse_serial
 
 routes = Blueprint("private_ca", __name__, url_prefix="/api/v1/issuers")
+
+_ONE_CRL = re.compile(r"\s*-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----\s*")
 
 
 @attrs.frozen(kw_only=True)
@@ -100,8 +105,6 @@ async def restore_revocations(name: str) -> Response:
     params = await _read_restore_params()
     if bool(params.crl) == bool(params.serials):
         raise InvalidRequest("send either 'serials' or 'crl'", "crl")
-    if len(params.serials) > SERIALS:
-        raise InvalidRequest(f"'serials' has more than {SERIALS} elements. Send the CRL instead", "serials")
     restored = 0
     if params.crl:
         result = await services().private_cas.restore_revocations(name, params.crl)
@@ -153,11 +156,18 @@ async def retire_root(name: str) -> Response:
 
 
 async def _read_restore_params() -> RestoreRevocationsParams:
-    """Read the body without searching it for secrets: in megabytes of base64, something always looks like a token."""
+    """Read the body without searching the CRL for secrets: in megabytes of base64, some line looks like a token."""
     try:
-        return msgspec.json.decode(await current_request().content(), type=RestoreRevocationsParams)
+        params = msgspec.json.decode(await current_request().content(), type=RestoreRevocationsParams)
     except ValueError as error:
         raise InvalidRequest(f"the body must be a JSON object with 'serials' or 'crl': {error}") from error
+    if len(params.serials) > SERIALS or sum(map(len, params.serials)) > BODY:
+        raise InvalidRequest(f"'serials' has more than {SERIALS} elements or 1 MiB. Send the CRL instead", "serials")
+    refuse_private_keys(params.serials, "serials")
+    if params.crl and not _ONE_CRL.fullmatch(params.crl):
+        refuse_private_keys(params.crl[:BODY], "crl")
+        raise InvalidRequest("'crl' is not a CRL in PEM. Send one CRL in each request, and nothing else", "crl")
+    return params
 
 
 async def revoke(issuer: str, params: RevokeParams) -> Revoked:

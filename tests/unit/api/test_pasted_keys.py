@@ -14,6 +14,7 @@ import structlog.testing
 from acme_manager.acme_server.api import ApprovalParams, RefusalParams
 from acme_manager.api.approvals import AnswerParams, ApprovalRequestParams
 from acme_manager.api.openapi import document
+from acme_manager.api.private_ca import RestoreRevocationsParams, RetireRootParams, RevokeParams
 from acme_manager.api.teams import TeamParams
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
@@ -54,6 +55,9 @@ _BODIES = (
     Findings,
     LockOutParams,
     ReplaceKeyParams,
+    RevokeParams,
+    RestoreRevocationsParams,
+    RetireRootParams,
 )
 SHAPES = {one.__name__: one for one in _BODIES}
 
