@@ -90,7 +90,7 @@ class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):
 class HostAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a host reports about a certificate.
 
-    `use` is what pages say: `current` (served), `installed` or `unseen` (not seen), `arriving` (on its way),
+    `use` is what pages say: `current` (served), `installed` or `unseen` (not verified), `arriving` (on its way),
     `old_served`, `not_installed` or `refused` (old one served), `not_served`. `current` says whether the installed
     certificate is the one that the server has. `served` is included if the agent has looked at a service, and `unseen`
     instead if it can't see what that shows. `listed` says whether the host's agent would request the certificate again

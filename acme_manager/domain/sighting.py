@@ -247,7 +247,7 @@ def successor_of(sighting: Sighting, candidates: Iterable[Certificate]) -> Certi
         key: _facts(names_at_once(record.domain, record.san), record.encryption, record.issued_at // 1000)
         for key, record in records.items()
     }
-    successors = {}
+    successors: dict[str, CertificateFacts] = {}
     for name in discovered.names:
         for_name = {key: facts for key, facts in managed.items() if replaces(facts, discovered, name)}
         if not for_name:

@@ -81,7 +81,7 @@ class _Answer(msgspec.Struct, frozen=True, kw_only=True):
 
     listener: Listener
     leaves: tuple[Leaf, ...] = ()  # the default certificate, then those of other key types
-    may_need_name: bool = False  # the handshake was refused
+    handshake_refused: bool = False  # another name may still be accepted
     at: float = 0.0
     service_state: object = None  # changes when the service may have read its files again
     versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
@@ -262,7 +262,7 @@ def _offers_no_tls(nameless: _Answer | None) -> bool:
     """Return True if the answer to a handshake without a name shows that requesting names is useless."""
     if nameless is None or nameless.leaves:
         return False
-    return not (nameless.may_need_name or _is_web(nameless.listener.port))
+    return not (nameless.handshake_refused or _is_web(nameless.listener.port))
 
 
 async def _request(listener: Listener, protocol: str, name: str, installed: Installed) -> _Answer:
@@ -277,7 +277,7 @@ async def _request(listener: Listener, protocol: str, name: str, installed: Inst
                     with suppress(HandshakeRefused):
                         leaves.append(await look(place, name, key_type))
         except (NoTls, Unseen) as error:
-            return _Answer(listener=listener, may_need_name=isinstance(error, HandshakeRefused))
+            return _Answer(listener=listener, handshake_refused=isinstance(error, HandshakeRefused))
         return _Answer(listener=listener, leaves=tuple(dict.fromkeys(leaves)))
     return _Answer(listener=listener)
 
@@ -316,6 +316,9 @@ def _is_due(answer: _Answer, name: str, installed: Installed, expected: Collecti
         return True
     age = trio.current_time() - answer.at
     service_changed = answer.service_state != service_state
+    if not answer.leaves and _STARTTLS.get(answer.listener.port) == "mysql":
+        # MySQL logs each probe as a failed login, and counts each failed handshake towards blocking this host.
+        return service_changed or (age > _DAY and not answer.handshake_refused)
     if matches and all(_is_flawless(match, name, installed) for match in matches):
         return age > _DAY or (installed.few and service_changed)
     if not answer.leaves or any(not match.current and match.status is not NameStatus.FOREIGN for match in matches):

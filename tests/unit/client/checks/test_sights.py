@@ -266,3 +266,17 @@ async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) ->
     host.serve(DOVECOT, 993, **{"": ours})
     assert await faults(host, ours=ours) == {"ours": set()}
     assert len(host.asked) == 11
+
+
+@pytest.mark.parametrize(("strict_ports", "probes"), [((), 3), ((3306,), 1)], ids=["no TLS", "failed handshake"])
+async def test_mysql_without_a_certificate_is_rarely_probed(host: Host, autojump_clock, strict_ports, probes) -> None:
+    mariadb = Service(unit="mariadb")
+    host.strict_ports = strict_ports
+    host.serve(mariadb, 3306)
+    for _ in range(12):
+        await host.old()
+        await trio.sleep(5 * 3600)
+    assert len(host.asked) == probes
+    host.serve(mariadb, 3306, 8)  # restarted
+    await host.old()
+    assert len(host.asked) == probes + 1
