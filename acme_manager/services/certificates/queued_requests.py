@@ -119,9 +119,10 @@ class QueuedRequests:
 
         Return None if the owner's queue is full, or if nodes of an earlier release are running.
         """
+        stored_id = self._certificates.locate(CertificateId(caller.username, params.issuer, params.domain, params.name))
         queued = QueuedRequest(
             owner=caller.username,
-            params=params,
+            params=attrs.evolve(params, domain=stored_id.domain),
             approval_ids=tuple(approval_ids),
             queued_at=milliseconds(self._base.clock.now()),
             caller_id=caller.id,

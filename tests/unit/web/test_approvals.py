@@ -165,3 +165,14 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
         await ben.submit((await ben.get("approvals")).form("approval-approve"))
         await process_queue(api)
         assert issued_names(api) == [NAME]
+
+
+async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelled():
+    async with member() as desk:
+        api, shop = desk.api, desk.browser
+        await api.services.teams.put("pay", PROTECTING)
+        form = (await shop.get("certificate-request")).form("certificate-request")
+        sent = await shop.submit(form, issuer="test", domain="Bücher.PAY.example.")
+        assert "Pending approval" in (await shop.follow(sent)).root.one("h1").text
+        await approve_all(api)
+        assert "Issued" in (await shop.follow(sent)).root.one("h1").text

@@ -1,0 +1,31 @@
+"""Requesting a protected name, and approving it."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.browser.axe import violations
+
+NAME = "checkout.example.test"
+
+
+@pytest.mark.long
+def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, alice):
+    admin.go("team")
+    admin.page.get_by_label("Team name").fill("checkout")
+    admin.page.get_by_label("Protected names").fill(NAME)
+    admin.page.get_by_role("button", name="Save").click()
+
+    alice.go("certificate-request?issuer=pebble")
+    expect(alice.page.get_by_label("Purpose")).to_be_hidden()
+    alice.page.get_by_label("Names").fill(NAME)
+    alice.page.get_by_label("Purpose").fill("New checkout service")
+    assert violations(alice.page) == []
+    alice.page.get_by_role("button", name="Request approval").click()
+    expect(alice.page.locator("h1 .status")).to_have_text("Pending approval")
+    assert violations(alice.page) == []
+
+    admin.go("approvals")
+    admin.page.get_by_role("row", name="New checkout service").get_by_role("button", name="Approve").click()
+    expect(alice.page.locator("h1 .status")).to_have_text("Issued")
