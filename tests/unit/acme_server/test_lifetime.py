@@ -1,0 +1,31 @@
+"""The lifetime that an ACME client requests. tests/integration/issuance tries it on a real PKI engine."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import attrs
+import pytest
+
+from acme_manager.domain import formats
+from acme_manager.domain.certificate import certificate_to_json
+from tests.unit.acme_server.world import open_house
+from tests.unit.services.world import NOW
+
+NOT_AFTER = NOW + timedelta(days=6, hours=20)
+
+
+@pytest.mark.parametrize(("version", "exact"), [(formats.EXACT_EXPIRY - 1, None), (formats.EXACT_EXPIRY, NOT_AFTER)])
+async def test_exact_expiry_is_stored_only_once_all_nodes_know_the_field(version, exact, monkeypatch):
+    async with open_house() as house:
+        monkeypatch.setattr(house.world.cluster, "format", lambda: version)
+        settings = house.world.services.settings
+        limited = attrs.evolve(settings.issuers["test"], max_days=30)
+        settings.go_by(attrs.evolve(settings.config, issuers={"test": limited}))
+
+        await (await house.registered()).certificate("a.example.com", notAfter=NOT_AFTER.isoformat())
+
+        (request,) = house.world.ca.requests
+        assert (request.days, request.not_after) == (7, exact)
+        (record,) = house.world.state.certificates.records()
+        assert ("acme_not_after" in certificate_to_json(record)) == bool(exact)
