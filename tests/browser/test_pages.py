@@ -36,6 +36,7 @@ NO_PAGES = {
     "audit-csv",
     "certificate-file",
     "certificates-csv",
+    "findings-csv",
     "inventory-csv",
     "readiness-csv",
     "readiness-cyclonedx",

@@ -74,12 +74,14 @@ def test_wrong_values_are_not_repeated_since_they_may_be_secret_or_long() -> Non
     assert "s3cret" not in str(caught.value)
 
 
+_VALUES = {
+    "str": st.text(),
+    "bool": st.booleans(),
+    "bool | None": st.none() | st.booleans(),
+    "int": st.integers(-(2**31), 2**31 - 1),
+}
 _params = st.builds(
-    CertificateParams,
-    **{
-        field.name: {"str": st.text(), "bool": st.booleans(), "int": st.integers(-(2**31), 2**31 - 1)}[str(field.type)]
-        for field in attrs.fields(CertificateParams)
-    },
+    CertificateParams, **{field.name: _VALUES[str(field.type)] for field in attrs.fields(CertificateParams)}
 )
 
 
