@@ -35,17 +35,14 @@ async def store_additions(
 ) -> None:
     """Add serial numbers, with their revocation dates, to the CRL of a CA. Raises IssuanceFailed, Unavailable."""
     assert authority.crl is not None, "only a CA with a CRL gets additions"
-    revoked = [
-        {"serial_number": format_serial(serial), "revocation_time": str(int(date.timestamp()))}
-        for serial, date in entries.items()
-    ]
-    for start in range(0, len(revoked), _ENTRIES_PER_ADDITION):
+    serials = list(entries)
+    for start in range(0, len(serials), _ENTRIES_PER_ADDITION):
+        revoked = [
+            {"serial_number": format_serial(serial), "revocation_time": str(int(entries[serial].timestamp()))}
+            for serial in serials[start : start + _ENTRIES_PER_ADDITION]
+        ]
         # Anybody who could get a host to install this CRL would hide all other revocations, so it expires at once.
-        request = {
-            "crl_number": 0,
-            "next_update": "1s",
-            "revoked_certs": revoked[start : start + _ENTRIES_PER_ADDITION],
-        }
+        request = {"crl_number": 0, "next_update": "1s", "revoked_certs": revoked}
         pem = (await engine.ask("POST", f"issuer/{authority.issuer_id}/sign-revocation-list", request))["crl"]
         if start == 0:  # an addition that can't be merged would stop the publication of the CRL
             await merge_additions(engine, authority.issuer_id, authority.crl, [pem])

@@ -25,7 +25,7 @@ from acme_manager.services.private_ca.publication import Publication, Published,
 from acme_manager.services.private_ca.records import EXPIRED_SERIALS_KEPT, MAX_CONCURRENCY, CaRecords
 from acme_manager.services.private_ca.revoker import CaRevoker
 from acme_manager.services.private_ca.shared_run import SharedRun
-from acme_manager.structure import aside, together
+from acme_manager.structure import Gently, aside, together
 
 _log = structlog.get_logger(__name__)
 
@@ -53,6 +53,7 @@ class Recovery:
         self._revoker = revoker
         self._clock = clock
         self._complete_issuers = frozenset[str]()  # IDs of the issuers whose CRLs were found to be complete
+        self._incomplete: Published | None = None  # the last CRLs that were found to be incomplete
         self._verify = SharedRun(self._verify_complete)
         self._expired = set[int]()
         self._expired_known_for = ""  # the CRLs whose missing serial numbers `_expired` accounts for
@@ -66,8 +67,14 @@ class Recovery:
         A restore creates a new engine, whose issuers have new IDs. Its first CRLs are empty, and no host may get them.
         """
         published = await self._publication.read()
-        if _issuer_ids(published) != self._complete_issuers:
+        if published is not self._incomplete and _issuer_ids(published) != self._complete_issuers:
             published = await self._verify()
+        if published is self._incomplete:
+            raise Unavailable(
+                "the CRL is not published while it lacks revoked certificates. After a restore, the leader revokes "
+                "them again. If this lasts, see the alerts on the home page",
+                _RETRY_SECONDS,
+            )
         return published
 
     async def _verify_complete(self) -> Published:
@@ -75,11 +82,9 @@ class Recovery:
         for serial in unlisted:
             certificate = await self._records.revoked_certificate(serial)
             if certificate and _is_lost(certificate, published, self._clock.now()):
-                raise Unavailable(
-                    f"the CRL is not published while it lacks revoked certificates, such as {serial:x}. "
-                    "After a restore, the leader revokes them again. If this lasts, see the alerts on the home page",
-                    _RETRY_SECONDS,
-                )
+                self._incomplete = published
+                return published
+        self._incomplete = None
         self._complete_issuers = _issuer_ids(published)
         return published
 
@@ -97,14 +102,15 @@ class Recovery:
     async def reconcile(self) -> Mapping[str, int]:
         """As the leader, make the CRLs and the copies in storage agree. Returns what was done."""
         published, unlisted = await self._unlisted_certificates()
-        lost = [certificate for certificate in unlisted if _is_lost(certificate, published, self._clock.passed())]
+        passed = self._clock.passed()
+        lost = [certificate async for certificate in Gently(unlisted) if _is_lost(certificate, published, passed)]
         if lost:
             published = await self._revoker.revoke_again(lost)
             _log.info("certificates revoked again", count=len(lost))
         await self._refresh_expired()
         await self._records.remove_obsolete(self._clock.passed())
         copied = await self._copy_from_engine(published)
-        for certificate in lost:
+        async for certificate in Gently(lost):
             if not published.lists(certificate):
                 await self._revoker.revoke(certificate)  # raises an error with the engine's reason
         return {"revoked again": len(lost), "copied": copied}
