@@ -279,12 +279,12 @@ class Operations:
 
     async def _forget_oldest(self) -> None:
         over = [one for one in self.list() if one.state.over]
-        drills = [one for one in over if one.share]
-        emergencies = [one for one in over if one.is_emergency]
-        others = [one for one in over if not (one.share or one.is_emergency)]
-        for one in (*drills[_KEPT:], *emergencies[_KEPT:], *others[_KEPT:]):
-            await self._records.forget(one.id)
-            self.base.state.operations.withdraw(one.id)
+        drills = [operation for operation in over if operation.share]
+        emergencies = [operation for operation in over if operation.is_emergency]
+        others = [operation for operation in over if not (operation.share or operation.is_emergency)]
+        for operation in (*drills[_KEPT:], *emergencies[_KEPT:], *others[_KEPT:]):
+            await self._records.forget(operation.id)
+            self.base.state.operations.withdraw(operation.id)
 
     async def _selector(self, params: OperationParams) -> Selector:
         named = attrs.evolve(params, owners=_meant(params.owners, self.base.state.certificates.owners()))

@@ -124,7 +124,11 @@ class Emergencies:
     def _check_limits(self, wanted: Operation) -> None:
         """Raise Conflict or RateLimited if the owner has too many key replacements."""
         owners = wanted.selector.owners
-        earlier = [one for one in self.operations.list() if one.is_emergency and one.selector.owners == owners]
+        earlier = [
+            operation
+            for operation in self.operations.list()
+            if operation.is_emergency and operation.selector.owners == owners
+        ]
         if sum(not operation.state.over for operation in earlier) >= MAX_OPEN_PER_OWNER:
             raise Conflict(
                 f"'{owners[0]}' has {MAX_OPEN_PER_OWNER} key replacements in progress: ask an administrator to replace "
