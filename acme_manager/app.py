@@ -214,7 +214,9 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         context.solvers.secrets.storage = storage
         http, tls_alpn = HttpChallenges(ring, ring.leads), TlsChallenges(ring, ring.leads)
         keeper = make_issuers(context, storage, ring, {"kvring": http, "tls-alpn-01": tls_alpn}, open_cas)
-        node = make_services(context, storage, ring, keeper.issuers, http, storage_health=storage.health)
+        node = make_services(
+            context, storage, ring, keeper.issuers, http, storage_health=storage.health, storage_denial=storage.denial
+        )
         services, base, duties = node.services, node.base, node.base.duties
         acme, endpoint = make_acme_server(base, services)
 

@@ -20,7 +20,7 @@ from acme_manager import __revision__, __version__
 _OURS = Path(sys.prefix, "share", "acme-manager")
 _CHECKOUT = Path(__file__).parents[1]
 _FOLDERS = (_CHECKOUT / "config", _OURS)  # in a checkout, in any other installation
-_MANUAL = (_CHECKOUT / "docs", _OURS / "docs", Path(__file__).parent / "_docs")  # the last has what we quote
+_MANUAL = (_CHECKOUT / "docs", _OURS / "docs")
 _AGENT = (_CHECKOUT / "dist/agent", _OURS / "agent")
 _PARTS = _OURS / "parts.json"  # Debian packages and images have it: what to do for each part
 

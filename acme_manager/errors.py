@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from typing import ClassVar
 
 import msgspec
 
@@ -17,6 +18,9 @@ class AcmeManagerError(Exception):
 
     retry_after: float | None = None
     """The seconds after which another attempt may succeed, if that is known."""
+
+    runbook_key: ClassVar[str] = ""
+    """The runbook entry for this error, if it is more specific than the entry for its cause (domain/causes.py)."""
 
 
 class NotFound(AcmeManagerError):
@@ -303,9 +307,19 @@ class StillStarting(StorageUnavailable):
 class WrongStorage(StorageUnavailable):
     """This node's storage is not the cluster's, or this program is too old for what is in it."""
 
+    runbook_key = "wrong storage"
+
 
 class StorageDenied(Unavailable):
     """Vault returns 403: the policy of our AppRole lacks a capability, which the message names."""
+
+    runbook_key = "rights"
+
+
+class StorageLoginRefused(StorageDenied):
+    """Vault rejects our AppRole credentials."""
+
+    runbook_key = "login refused"
 
 
 class EmbeddedStorageFailed(AcmeManagerError):
@@ -324,6 +338,12 @@ class OrderUnderWay(IssuerUnavailable):
     """The CA is still working on an order, which goes on without its callers: the same request joins it."""
 
 
+class OrderStalled(IssuerUnavailable):
+    """The CA responds, but has not finished an order in time."""
+
+    runbook_key = "CA stalled"
+
+
 class DirectoryUnavailable(IssuerUnavailable):
     """Not even the CA's directory can be read."""
 
@@ -335,9 +355,13 @@ class ProviderUnavailable(Unavailable):
 class RingNotReady(Unavailable):
     """This node has just started, and has not yet found the other nodes or received their state."""
 
+    runbook_key = "joining"
+
 
 class NoQuorum(Unavailable):
     """This node can't reach a majority of the voters: it serves reads, but accepts no writes."""
+
+    runbook_key = "quorum"
 
 
 class NotLeader(Unavailable):
@@ -390,6 +414,12 @@ class AccountRefused(IssuanceFailed):
 
 class PrivateCaFault(IssuanceFailed):
     """A private CA can't sign any request: its CA certificate, its key, the role or a permission is missing."""
+
+
+class PrivateCaRefused(IssuanceFailed):
+    """The role of a private CA does not allow this request."""
+
+    runbook_key = "private CA refused"
 
 
 class RevocationFailed(IssuanceFailed):

@@ -5,7 +5,7 @@ field. Values are masked if their key is that of a secret, and so is a header th
 net, not a licence to log secrets.
 
 Warnings and errors are also remembered, so that people hear of those that nothing else tells them (warned.py). A line
-about something that is told elsewhere names its row in docs/troubles.md, as `told="storage"`, or has the error itself,
+about something that is told elsewhere names its key in the runbook, as `told="storage"`, or has the error itself,
 if something is unavailable. `row` only says what helps. A line with `over=True` ends what its module has warned of.
 None of these fields is written.
 """

@@ -21,8 +21,8 @@ _NEVER = datetime.min.replace(tzinfo=UTC)
 class Warned(msgspec.Struct, kw_only=True):
     """A warning or an error, with its latest fields in words.
 
-    `pause` is the longest time between two, in seconds. With `known`, people learn of it elsewhere. `row` is that in
-    docs/troubles.md.
+    `pause` is the longest time between two, in seconds. With `known`, people learn of it elsewhere. `row` is its key
+    in the runbook.
     """
 
     caller: str

@@ -174,8 +174,8 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         413,
         "record-too-large",
         "Storage does not accept a record of this size",
-        "Send less, for example fewer names. For the operator: the message names the limit; with the usual settings of "
-        "Vault and OpenBao, everything that this server accepts fits.",
+        "Send less, for example fewer names. For administrators: the error names the storage limit. The default "
+        "limits of Vault and OpenBao are large enough for every request that this server accepts.",
     ),
     errors.WrongStorage: _known(503, "wrong-storage", "wrong storage", title="This node can't use its storage"),
     errors.IssuerUnavailable: _known(503, "issuer-unavailable", "ca_unavailable", title="The CA is unavailable"),
@@ -262,9 +262,15 @@ ALL_KINDS = (*KINDS.values(), _MALFORMED)
 
 
 def kind_of(error: BaseException) -> ProblemKind:
-    """Return the table's entry for an error: that of its own class, otherwise of the nearest base class."""
+    """Return the table's entry for an error: that of its own class, otherwise of the nearest base class.
+
+    If the error has a runbook entry of its own, the remedy comes from there.
+    """
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None and error.problem.code == "malformed":
         return _MALFORMED
     if isinstance(error, HTTPException) and type(error) not in KINDS and error.code is not None:
         return replace(KINDS[errors.Rejected], status=error.code)  # refused by Quart itself
-    return next((KINDS[base] for base in type(error).__mro__ if base in KINDS), KINDS[Exception])
+    kind = next((KINDS[base] for base in type(error).__mro__ if base in KINDS), KINDS[Exception])
+    if isinstance(error, errors.AcmeManagerError) and error.runbook_key:
+        return replace(kind, remedy=runbook()[error.runbook_key].for_everybody)
+    return kind

@@ -37,7 +37,7 @@ from acme_manager.client.status import show_status
 from acme_manager.client.tables import console, row_of, show, show_certificates
 from acme_manager.client.tools import Tools
 from acme_manager.domain.certificate import Certificate, stored_to_json
-from acme_manager.domain.installation import acme_clients, example_name, find_client
+from acme_manager.domain.client_guides import acme_clients, example_name, find_client
 from acme_manager.domain.names import bare_name, names_in
 from acme_manager.errors import AcmeManagerError, NotFound, Rejected
 

@@ -42,7 +42,8 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     """The kind of a failure. `sentence` is the error's text, for people; `retry_after` is the CA's value, in seconds.
 
     `counted` is false if it says nothing about the certificate, like unavailable storage: it is retried soon.
-    `elsewhere`: another CA can issue meanwhile.
+    `elsewhere`: another CA can issue meanwhile. `name` is part of the API, and some names cover failures that need
+    different advice: then `runbook_key` is the runbook entry for this failure.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     retry_after: float | None = None
     counted: bool = True
     elsewhere: bool = False
+    runbook_key: str = ""
 
 
 REFUSED_KEY = "key"  # there is no certificate for it, or none any more: others know it, or the CA wants new ones
@@ -81,6 +83,14 @@ _BY_DNS: Mapping[str, tuple[str, Cure]] = {
     "input": ("dns", Cure.PERSON),
     "dnssec": ("dns", Cure.PERSON),
 }
+_REJECTED = ("rejected", Cure.PERSON)
+_RUNBOOK_KEY_BY_PROBLEM = {
+    "serverInternal": "CA error",
+    "badNonce": "CA error",
+    "orderNotReady": "order failed",
+    "dnssec": "dnssec",
+}
+_RUNBOOK_KEY_BY_DNS_CAUSE = {"dnssec": "dnssec", "unavailable": "DNS provider unavailable"}
 
 
 def classify(error: errors.AcmeManagerError) -> Cause:
@@ -89,8 +99,28 @@ def classify(error: errors.AcmeManagerError) -> Cause:
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
     elsewhere = cure is Cure.ANOTHER_CA or name in {_PAUSED, _ACCOUNT, PRIVATE_CA, _WRONG_CERTIFICATE}
     return Cause(
-        name=name, cure=cure, sentence=str(error), retry_after=error.retry_after, counted=counted, elsewhere=elsewhere
+        name=name,
+        cure=cure,
+        sentence=str(error),
+        retry_after=error.retry_after,
+        counted=counted,
+        elsewhere=elsewhere,
+        runbook_key=_specific_runbook_key(error, name),
     )
+
+
+def _specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> str:
+    """Return the key of a runbook entry that fits the error better than that of its cause; empty if none does."""
+    match error:
+        case errors.DnsFailed():
+            return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, "")
+        case errors.OrderLost(problem=None):
+            return "order failed"
+        case errors.IssuanceFailed(problem=errors.Problem() as problem):
+            codes = [leaf.code for leaf in _leaves(problem)]
+            deciding = next((code for code in codes if _BY_PROBLEM.get(code, _REJECTED)[0] == cause), "")
+            return _RUNBOOK_KEY_BY_PROBLEM.get(deciding, error.runbook_key)
+    return error.runbook_key
 
 
 def paused_names(problem: errors.Problem | None) -> bool:
@@ -149,7 +179,7 @@ def _of_problem(problem: errors.Problem | None) -> tuple[str, Cure]:
         return "rejected", Cure.TIME
     if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _leaves(problem)):
         return REFUSED_KEY, Cure.PERSON
-    kinds = [_BY_PROBLEM.get(one.code, ("rejected", Cure.PERSON)) for one in _leaves(problem)]
+    kinds = [_BY_PROBLEM.get(one.code, _REJECTED) for one in _leaves(problem)]
     return next((kind for kind in kinds if kind[1] is Cure.PERSON), kinds[0])
 
 
@@ -178,6 +208,7 @@ def after_failure(known: RenewalState, certificate: Certificate, cause: Cause, n
         error=shortened_but_links(cause.sentence, _LONGEST),
         cause=cause.name,
         cure=cause.cure.value,
+        runbook_key=cause.runbook_key,
         retry_at=now + timedelta(seconds=wait),
         noted_at=now,
         waits_for="",
@@ -187,7 +218,7 @@ def after_failure(known: RenewalState, certificate: Certificate, cause: Cause, n
 def without_failures(known: RenewalState) -> RenewalState:
     """Return what is known without any failed attempts, so that the next one can start at once."""
     noted_at = known.noted_at if known.ask_at else None
-    return replace(known, failures=0, error="", cause="", cure="", retry_at=None, noted_at=noted_at)
+    return replace(known, failures=0, error="", cause="", cure="", runbook_key="", retry_at=None, noted_at=noted_at)
 
 
 def backoff(failures: int, left: float, retry_after: float | None, key: str, lifetime: float = _LONG) -> float:

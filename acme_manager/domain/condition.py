@@ -16,6 +16,7 @@ import msgspec
 from acme_manager.domain.certificate import Certificate, certificate_from_json
 from acme_manager.domain.planning import NOTHING_KNOWN, Life, RenewalPlan, RenewalState, client_late
 from acme_manager.domain.report import HostUse
+from acme_manager.domain.runbook import link_to
 
 # For what takes time: an order, and hosts that check only now and then; see ConditionFacts.grace.
 _GRACE = timedelta(hours=1)
@@ -37,6 +38,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     issuer: str = ""
     error: str = ""
     cause: str = ""  # of a failure (domain/causes.py)
+    runbook_key: str = ""  # of the advice for a failure; empty: the same as `cause`
     problem: str = ""  # the CA's error message
     steps: tuple[tuple[str, datetime], ...] = ()
     request: Certificate | None = None  # what was requested, as long as no certificate shows it
@@ -58,6 +60,9 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
         return (self.ended or self.began) if self.outcome in {"failed", "interrupted", "removed"} else None
 
 
+_ATTEMPT_TEXTS = ("reason", "issuer", "error", "cause", "runbook_key", "problem")
+
+
 def attempt_from_json(record: Mapping[str, Any]) -> Attempt:
     """Parse an attempt from the shared map. Raises ValueError."""
     try:
@@ -65,7 +70,7 @@ def attempt_from_json(record: Mapping[str, Any]) -> Attempt:
             outcome=str(record["outcome"]),
             began=_instant(record["began"]),
             ended=_instant(record["ended"]) if record.get("ended") else None,
-            **{name: str(record.get(name, "")) for name in ("reason", "issuer", "error", "cause", "problem")},
+            **{name: str(record.get(name, "")) for name in _ATTEMPT_TEXTS},
             steps=tuple((str(step["step"]), _instant(step["at"])) for step in record.get("steps", ())),
             request=certificate_from_json(record["request"]) if record.get("request") else None,
         )
@@ -151,6 +156,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     sentence: str
     remedy: Remedy = Remedy.NONE
     advice: str = ""  # what to do about it, in a sentence
+    runbook_key: str = ""  # of the runbook entry with that advice, if there is one
     cause: str = ""  # of a failure (domain/causes.py)
     cure: str = ""
     error: str = ""  # of the last failure, which `sentence` quotes
@@ -163,6 +169,11 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def urgency(self) -> int:
         """See `urgency`."""
         return urgency(self.tone, self.code)
+
+    @property
+    def runbook_link(self) -> str:
+        """The address of its entry on the troubleshooting page, relative to `/ui/`; empty if it has none."""
+        return link_to(self.runbook_key)
 
 
 class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):

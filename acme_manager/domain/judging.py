@@ -37,8 +37,9 @@ def failed_request(attempt: Attempt, now: datetime) -> Condition | None:
         return None
     if attempt.outcome == "removed":
         return _REMOVED
+    runbook_key = _runbook_key(attempt.runbook_key, attempt.cause)
     if attempt.outcome == "failed":
-        sentence, advice = attempt.error or LEADERS_LOG, _advice_on_request(attempt.cause)
+        sentence, advice = attempt.error or LEADERS_LOG, _advice_on_request(runbook_key)
     else:
         sentence, advice = "it was interrupted because its node stopped", "Request it again."
     return Condition(
@@ -47,17 +48,23 @@ def failed_request(attempt: Attempt, now: datetime) -> Condition | None:
         sentence=f"The last request failed: {sentence}",
         remedy=Remedy.DNS if _button(attempt.cause) is Remedy.DNS else Remedy.CHANGE,
         advice=advice,
+        runbook_key=runbook_key,
         cause=attempt.cause,
         error=attempt.error,
     )
 
 
-def _advice_on_request(cause: str) -> str:
+def _runbook_key(specific: str, cause: str) -> str:
+    """Return the key of the entry with the advice for a failure. A later release may have recorded unknown keys."""
+    return next((key for key in (specific, cause) if key in runbook()), "")
+
+
+def _advice_on_request(runbook_key: str) -> str:
     """Say what to do about a failed request: it is not retried automatically."""
-    known = runbook().get(cause)
+    known = runbook().get(runbook_key)
     if known is None:
         return "Try again."
-    return known.for_everybody if known.others else f"{known.advice} Then try again."
+    return known.for_everybody if known.user_advice else f"{known.advice} Then try again."
 
 
 def _button(cause: str) -> Remedy:
@@ -77,8 +84,10 @@ def _failing(facts: ConditionFacts, now: datetime) -> Condition | None:
     if not known.error:
         return None
     advice = _RENEW_NOW
-    if cause := runbook().get(known.cause):
-        advice = f"It will be retried automatically. {cause.for_operators}" if cause.others else cause.advice
+    runbook_key = _runbook_key(known.runbook_key, known.cause)
+    if runbook_key:
+        entry = runbook()[runbook_key]
+        advice = f"The renewal is retried automatically. {entry.for_operators}" if entry.user_advice else entry.advice
     fails = "The renewal could not be attempted" if not known.failures else "The renewal is failing"
     waits = f"It is waiting for a rate limit of the CA: {known.waits_for}. " if known.waits_for else ""
     return Condition(
@@ -87,6 +96,7 @@ def _failing(facts: ConditionFacts, now: datetime) -> Condition | None:
         sentence=f"{waits}{fails}: {known.error}",
         remedy=_button(known.cause),
         advice=advice,
+        runbook_key=runbook_key,
         cause=known.cause,
         cure=known.cure,
         error=known.error,
@@ -138,7 +148,7 @@ def _new_key(code: Code, sentence: str, facts: ConditionFacts) -> Condition:
         advice += "." if facts.revoked else ", and have the old one revoked."
         with_agent = "it does that at its next run" if facts.revoked else "use Replace key instead"
         advice += f" If an agent runs there, {with_agent}."
-    return Condition(code=code, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice)
+    return Condition(code=code, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key="disclosed")
 
 
 def _waiting(facts: ConditionFacts, now: datetime) -> Condition | None:
@@ -165,7 +175,10 @@ def _late(facts: ConditionFacts, now: datetime) -> Condition | None:
     if facts.client:
         sentence = "The renewal window has passed, but its ACME client has not renewed the certificate."
         remedy, advice = Remedy.HOSTS, runbook()["client"].advice
-    return Condition(code=Code.LATE, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice)
+    runbook_key = "client" if facts.client else "late"
+    return Condition(
+        code=Code.LATE, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key=runbook_key
+    )
 
 
 def _behind(facts: ConditionFacts, now: datetime) -> Condition | None:
@@ -186,6 +199,7 @@ def _behind(facts: ConditionFacts, now: datetime) -> Condition | None:
         sentence=" ".join(filter(None, sentences)),
         remedy=Remedy.HOSTS,
         advice=advice_on(behind),
+        runbook_key=next(use.value for use in HostUse if use in behind),
     )
 
 
@@ -267,7 +281,7 @@ _REMOVED = Condition(
 _BUTTONS = {
     **dict.fromkeys(("caa", "dns", "credentials", "unknown_zone", "challenge"), Remedy.DNS),
     **dict.fromkeys(("rate_limit", "storage", "cluster"), Remedy.NONE),
-    **dict.fromkeys(("ca_unavailable", "timeout", "paused"), Remedy.RENEW),
+    **dict.fromkeys(("ca_unavailable", "timeout", "paused", "internal"), Remedy.RENEW),
     **dict.fromkeys(("account", "private_ca"), Remedy.ISSUER),
     "wrong_certificate": Remedy.RENEW,
 }

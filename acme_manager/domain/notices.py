@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.noted import waits
+from acme_manager.domain.runbook import link_to
 from acme_manager.retries import Pauses
 
 OVER = "-over"  # ends the ID of a message that says so; all about one problem have the same part before the first dash
@@ -41,7 +42,7 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
     happened with one of its certificates, which is told again. `episode` is what all nodes
     call this occurrence, for problems that each of them may have to tell of. Those with the same `cause`, unless that
     is empty, need one remedy. `deleted` is the key of a certificate whose restoration is one. `action` is what the page
-    offers, and `urgent` what people are told at once.
+    offers, and `urgent` what people are told at once. `runbook_key` is its entry in the runbook, if it has one.
     """
 
     key: str
@@ -58,11 +59,17 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
     deleted: str = ""
     action: str = ""
     urgent: bool = False
+    runbook_key: str = ""
 
     @property
     def link(self) -> str:
         """The text of the link to the page: what to do there, or its name."""
         return self.action or self.page.partition("?")[0].capitalize()
+
+    @property
+    def runbook_link(self) -> str:
+        """The address of its entry on the troubleshooting page, relative to `/ui/`; empty if it has none."""
+        return link_to(self.runbook_key)
 
 
 class KnownProblem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -248,6 +255,8 @@ def _calm(known: KnownProblem, patience: float) -> float:
 def _problem(trouble: Trouble, known: KnownProblem, link: str) -> Message:
     since = f"Since {in_words(known.since)}."
     page = f"Details: {link}/ui/{trouble.page}" if link else ""
+    if link and trouble.runbook_link:
+        page += f"\nTroubleshooting: {link}/ui/{trouble.runbook_link}"
     notice = ""
     if trouble.by and not known.worse:
         notice = f"If nobody does anything, visitors notice it on {in_words(trouble.by.timestamp())}."

@@ -61,6 +61,7 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     error: str = ""  # of the last failure, as a sentence
     cause: str = ""  # of the last failure, its kind (domain/causes.py)
     cure: str = ""
+    runbook_key: str = ""  # of the advice for the last failure; empty: the same as `cause`
     retry_at: datetime | None = None
     waits_for: str = ""  # the CA's rate limit that it is waiting for
     forced: str = ""  # why it must be renewed now, whatever the calendar says
@@ -85,7 +86,7 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 NOTHING_KNOWN = RenewalState()
-_TEXTS = ("leaf", "ari_id", "error", "cause", "cure", "waits_for", "forced")
+_TEXTS = ("leaf", "ari_id", "error", "cause", "cure", "runbook_key", "waits_for", "forced")
 _NUMBERS = ("ask_failures", "failures")
 _INSTANTS = ("ask_at", "retry_at", "noted_at")
 

@@ -1,59 +1,102 @@
-"""The runbook: what operators do about each trouble, as docs/troubles.md has it for them.
+"""The runbook: what to do about each kind of alert or failure. The entries are in runbook.toml.
 
-Whoever raises a trouble says what is wrong, with all names. What to do about it is in the manual, once: errors, causes,
-`/ready`, pages and messages quote that.
+Code that raises an error or an alert only says what is wrong. Error pages, `/ready`, the web UI and notifications add
+the advice from here, and scripts/manuals generates docs/troubles.md and config/alerts.yml from the same entries.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
+from importlib.resources import files
 
 import msgspec
 
-from acme_manager.build import manual
+MANUAL_PAGE = "manual?page=troubles"
+"""The address of the troubleshooting page, relative to `/ui/`."""
+_NAME_PLACEHOLDER = "…"
 
-_ROW = re.compile(r"^\| `([^`|]+)` \| ([^|]+) \| ([^|]+?)(?: (Shown [^|]+))? \| (?:([^|]+) )?\|$", re.MULTILINE)
-_NAME = "…"
 
+class Entry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The advice for one kind of alert or failure."""
 
-class Entry(msgspec.Struct, frozen=True):
-    """A row. `others` is for those who don't operate the server; `shown` says until when it is, if not for seconds."""
-
-    title: str
-    advice: str
-    shown: str
-    others: str
+    title: str  # of the alert, with placeholders for names
+    advice: str  # for administrators, or for everybody if there is no `user_advice`
+    user_advice: str = ""  # for users who can't fix the cause themselves
+    clears: str = ""  # when the alert disappears, if that takes more than a few seconds after the fix
+    heading: str = ""  # on the troubleshooting page; the title by default
+    see: str = ""  # a Markdown link to further reading, for the troubleshooting page
 
     @property
     def standing(self) -> str:
-        """The advice where a trouble stands until it has ended."""
-        return f"{self.advice} {self.shown}".rstrip()
+        """The advice in an active alert, followed by when the alert clears."""
+        return f"{self.advice} {self.clears}".rstrip()
 
     @property
     def for_everybody(self) -> str:
-        """The advice for readers of whom nobody knows who they are."""
-        return f"{self.others} {self.for_operators}" if self.others else self.advice
+        """The advice for a reader who may be a user or an administrator."""
+        return f"{self.user_advice} {self.for_operators}" if self.user_advice else self.advice
 
     @property
     def for_operators(self) -> str:
-        """The advice among texts for others."""
-        return f"For the operator: {self.advice[0].lower()}{self.advice[1:]}"
+        """The advice for administrators, marked as such because it follows a text for users."""
+        return f"For administrators: {self.advice}"
+
+    @property
+    def anchor(self) -> str:
+        """The ID of the entry's heading, as both GitHub and the web UI derive it."""
+        heading = self.heading or self.title
+        return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
     def about(self, *names: str) -> str:
-        """Return the title, with names in their places."""
-        first, *others = self.title.split(_NAME)
-        return first + "".join(name + text for name, text in zip(names, others, strict=False))
+        """Return the title, with the names in place of its placeholders. Surplus names are ignored."""
+        first, *rest = self.title.split(_NAME_PLACEHOLDER)
+        return first + "".join(name + text for name, text in zip(names, rest, strict=False))
+
+
+class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A section of the troubleshooting page, with its entries by key."""
+
+    title: str
+    entries: Mapping[str, Entry]
+
+
+class _RunbookFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    sections: Sequence[Section]
+
+
+@cache
+def sections() -> Sequence[Section]:
+    """Return the sections in the order of the troubleshooting page."""
+    content = files("acme_manager.domain").joinpath("runbook.toml").read_bytes()
+    return msgspec.toml.decode(content, type=_RunbookFile).sections
 
 
 @cache
 def runbook() -> Mapping[str, Entry]:
-    """Return all rows: by cause (causes.py), part of `/ready`, or another name."""
-    found = _ROW.findall(manual("troubles.md").read_text(encoding="utf-8"))
-    return {key: Entry(title.partition("; `")[0], *rest) for key, title, *rest in found}
+    """Return all entries by key: the cause of a failure (causes.py), a part of `/ready`, or another name."""
+    return {key: entry for section in sections() for key, entry in section.entries.items()}
 
 
-def entry_of(part: str) -> Entry:
-    """Return the row of a trouble, or of a part of `/ready` other than `state`, `ring` and those of issuers."""
-    return runbook().get(part) or runbook()[f"{part.partition(' ')[0]} {_NAME}"]
+def find_entry(key: str) -> Entry | None:
+    """Return the entry for a key, or for a part of `/ready` that contains a name, such as `dns route53`.
+
+    Returns None for an unknown key, which may come from a node that runs a later release.
+    """
+    first_word = key.partition(" ")[0]
+    return runbook().get(key) or runbook().get(f"{first_word} {_NAME_PLACEHOLDER}")
+
+
+def entry_of(key: str) -> Entry:
+    """Return the entry as `find_entry` does. Raises KeyError if there is none."""
+    entry = find_entry(key)
+    if entry is None:
+        raise KeyError(key)
+    return entry
+
+
+def link_to(key: str) -> str:
+    """Return the address of an entry in the manual, relative to `/ui/`; empty if there is no such entry."""
+    entry = find_entry(key)
+    return f"{MANUAL_PAGE}#{entry.anchor}" if entry else ""

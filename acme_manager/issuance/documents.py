@@ -63,6 +63,8 @@ _MEANINGS = {
 class CaBroken(IssuerUnavailable):
     """The CA has an internal error (500). For some CAs, that is also how they refuse a request."""
 
+    runbook_key = "CA error"
+
 
 def parse_problem(document: Any, status: int | None = None, depth: int = 0) -> Problem | None:
     """Parse a decoded problem document; return None if it is not one. Never raises, whatever the CA sends."""

@@ -19,7 +19,7 @@ from acme_manager.domain.house_ca import is_root
 from acme_manager.domain.keys import asks_for_client_auth, read_csr
 from acme_manager.domain.planning import MAX_LIFETIME_DAYS
 from acme_manager.domain.validation import check_csr_for_private_ca, validate_certificate
-from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault
+from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
 from acme_manager.issuance.pki_engine import Engine
 from acme_manager.ports import Clock, OrderRequest
 
@@ -133,7 +133,7 @@ class PkiSigner:
         except IssuanceFailed as refusal:
             if isinstance(refusal, PrivateCaFault | AccountRefused) or _NOT_SET_UP.search(str(refusal)):
                 raise self._fault(str(refusal)) from refusal
-            raise IssuanceFailed(f"issuer '{self._config.name}': {refusal}") from refusal
+            raise PrivateCaRefused(f"issuer '{self._config.name}': {refusal}") from refusal
 
     def _validate(self, chain: str, request: OrderRequest) -> None:
         name = self._config.name

@@ -38,7 +38,7 @@ from acme_manager.services.orders.issuing import make_issuing
 from acme_manager.services.preflight.check import Preflight, make_preflight
 from acme_manager.services.private_ca.administration import PrivateCas
 from acme_manager.services.problems.alerts import ProblemServices, make_problems
-from acme_manager.services.readiness import Check, Dependencies
+from acme_manager.services.readiness import Check, Dependencies, LatestDenial
 from acme_manager.services.renewal.renewals import RenewalServices, make_renewals
 from acme_manager.services.settings import Settings
 from acme_manager.services.state import Start, State
@@ -105,6 +105,7 @@ def make_services(
     challenges: HttpChallenges,
     *,
     storage_health: Check,
+    storage_denial: LatestDenial = lambda: None,
 ) -> NodeParts:
     """Create everything between the adapters and the API. Starts nothing."""
     state = State(ring)
@@ -139,7 +140,7 @@ def make_services(
     )
     leader = make_leader_parts(base, issuing, lifecycle, operations, access.tokens, access.teams)
     catalogue = make_catalogue(base, activity, renewal.plans)
-    health = make_health(base, issuing.store, activity, storage_health, leader.rollbacks.findings)
+    health = make_health(base, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.findings)
     tlsa = make_tlsa_monitor(base, activity.reports, issuing.store, issuing.key_reuse)
     problems = make_problems(
         base, health, activity, catalogue, access, limits.budgets, renewal.plans, lifecycle.shared_names, tlsa

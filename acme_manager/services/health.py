@@ -27,6 +27,7 @@ from acme_manager.services.readiness import (
     Dependencies,
     Findings,
     Health,
+    LatestDenial,
     Look,
     check_ring,
     describe_ring,
@@ -122,6 +123,7 @@ class HealthServices:
     """What works, and what does not."""
 
     health: Health
+    storage_denial: LatestDenial
     dependencies: Dependencies
     plugins: Plugins
     backup: LatestBackup
@@ -132,6 +134,7 @@ def make_health(
     store: CertificateStore,
     activity: ActivityServices,
     storage_health: Check,
+    storage_denial: LatestDenial,
     restored: Look,
 ) -> HealthServices:
     """Make the checks. `restored` tells whether storage was restored from a snapshot."""
@@ -172,6 +175,7 @@ def make_health(
     always.run(duties.once_loaded(always.worker(_BACKUP_INTERVAL, "last backup", backup.look)))
     return HealthServices(
         health=health,
+        storage_denial=storage_denial,
         dependencies=duties.dependencies,
         plugins=Plugins(context),
         backup=backup,

@@ -10,7 +10,7 @@ import trio
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.domain.runbook import entry_of
-from acme_manager.errors import RingNotReady, Unavailable, WrongStorage
+from acme_manager.errors import RingNotReady, StorageDenied, Unavailable, WrongStorage
 from acme_manager.ports import Cluster
 
 _PATIENCE = 3.0  # seconds for a part that is shown alongside others
@@ -23,6 +23,9 @@ Check = Callable[[], Awaitable[str | None]]
 
 Look = Callable[[], Awaitable[Findings]]
 """Looks at one or more parts."""
+
+LatestDenial = Callable[[], StorageDenied | None]
+"""Returns the error of the latest storage check, if storage responded but denied the login or a permission."""
 
 _log = structlog.get_logger(__name__)
 
@@ -102,7 +105,7 @@ class Dependencies:
         self._found: dict[Look, Findings] = {}
         self._gauge = Gauge(
             "acme_manager_dependency_error",
-            "1 while something that this node needs does not work; /ready has the reason",
+            "1 while a dependency of this node is failing; /ready shows the error",
             ["part"],
             registry=registry,
         )

@@ -25,7 +25,7 @@ from acme_manager.build import manual
 from acme_manager.clock import SystemClock
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.runbook import runbook
-from acme_manager.errors import Complaint, ConfigInvalid, StorageDenied, StorageUnavailable
+from acme_manager.errors import Complaint, ConfigInvalid, StorageDenied, StorageLoginRefused, StorageUnavailable
 from acme_manager.files import replacement
 from acme_manager.storage.errors import ErrorResponse, Need, NoResponse, in_our_words, may_pass
 from acme_manager.storage.keys import clean_prefix
@@ -221,7 +221,7 @@ class Login:
         Raises StorageUnavailable, StorageDenied.
         """
         if refusal := self._known.refusal(config, trio.current_time()):
-            raise StorageDenied(refusal.reason)
+            raise StorageLoginRefused(refusal.reason)
         try:
             with self._metrics.logins.count():
                 role, secret, mount = config.role_id, await self._secret_id(config), clean_prefix(config.mount_path)
@@ -239,7 +239,7 @@ class Login:
             return granted
         now, at = trio.current_time(), SystemClock().now()
         refusal = await trio.to_thread.run_sync(self._known.refused, config, refused, now, at)
-        raise StorageDenied(refusal.reason) from refused
+        raise StorageLoginRefused(refusal.reason) from refused
 
     async def _secret_id(self, config: VaultConfig) -> str:
         """Return the secret ID. If it is wrapped, check first who has wrapped it, as Vault's own agent does."""

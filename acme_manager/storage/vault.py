@@ -108,6 +108,7 @@ class VaultStorage(Storage):
         self._listed = -math.inf  # when /ready has last listed both prefixes
         self._looked = -math.inf  # when /ready has last asked
         self._wrong: str | None = None  # what it has learnt
+        self._denial: StorageDenied | None = None
         self._written = -math.inf  # when the last write began that has succeeded: until then, we have seen everything
         self.format: Callable[[], int] = lambda: formats.FIRST
 
@@ -248,6 +249,10 @@ class VaultStorage(Storage):
             self._wrong = await self._look()
         return self._wrong
 
+    def denial(self) -> StorageDenied | None:
+        """Return the error of the latest health check, if Vault responded but denied the login or a permission."""
+        return self._denial
+
     async def _look(self) -> str | None:
         began = trio.current_time()
         folder = NOTHING.at if began < self._listed + _LISTED else clean_prefix
@@ -257,7 +262,9 @@ class VaultStorage(Storage):
             if folder is clean_prefix:
                 self._listed = began
         except (StorageUnavailable, StorageDenied) as error:
+            self._denial = error if isinstance(error, StorageDenied) else None
             return None if is_limited(error) else str(error)
+        self._denial = None
         if trio.current_time() < self._written + _WRITABLE:
             return None
         why: str | None = f"no response within {_SOON:g} s"

@@ -12,7 +12,7 @@ from acme_manager.acme_server.api import accounts_of, acme_key_of, approve, pend
 from acme_manager.acme_server.api import clear as clear_list
 from acme_manager.api.request import current_request, services
 from acme_manager.domain.certificate import Access, Certificate
-from acme_manager.domain.installation import acme_clients, example_name
+from acme_manager.domain.client_guides import acme_clients, example_name
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.token import Token, end_of
 from acme_manager.errors import AdministratorsOnly, InvalidRequest

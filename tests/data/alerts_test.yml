@@ -1,7 +1,5 @@
 # Cases for config/alerts.yml, run by `promtool test rules`. tests/integration/test_alerts.py demands for each alert one case in
-# which it fires and one in which it does not.
-rule_files:
-  - ../../config/alerts.yml
+# which it fires and one in which it does not. That test also adds the runbook's advice and `runbook_url` to the expected annotations.
 
 evaluation_interval: 5m # each minute would take promtool four times as long
 
@@ -33,12 +31,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: soon, team: web}
             exp_annotations:
-              summary: Certificate soon expires in < 7 days
-              description: "Certificate for soon from le of o expires in 6.5 days, and its renewal is due. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Certificate soon expires in < 7 days"
+              description: "The certificate for soon (issuer le, owner o) expires in 6.5 days, and its renewal is due."
           - exp_labels: {severity: warning, job: acme-manager, issuer: old, owner: o, domain: undated}
             exp_annotations:
-              summary: Certificate undated expires in < 7 days
-              description: "Certificate for undated from old of o expires in 3 days, and its renewal is due. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Certificate undated expires in < 7 days"
+              description: "The certificate for undated (issuer old, owner o) expires in 3 days, and its renewal is due."
       - alertname: CertificateExpired
         eval_time: 90m
 
@@ -55,8 +53,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: x}
             exp_annotations:
-              summary: Certificate x should have been renewed
-              description: "50% of the time between renewal date and expiry of the certificate for x from le (o) has passed. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Renewal of certificate x is overdue"
+              description: "The certificate for x (issuer le, owner o) has not been renewed, and 50% of the time between its renewal date and its expiry has passed."
 
   # Due after an hour, expired a hundred minutes later. Two nodes show it, and it is one alert.
   - interval: 1m
@@ -75,8 +73,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: x}
             exp_annotations:
-              summary: Certificate x should have been renewed
-              description: "50% of the time between renewal date and expiry of the certificate for x from le (o) has passed. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Renewal of certificate x is overdue"
+              description: "The certificate for x (issuer le, owner o) has not been renewed, and 50% of the time between its renewal date and its expiry has passed."
       - alertname: CertificateRenewalCritical
         eval_time: 110m
       - alertname: CertificateRenewalCritical
@@ -84,8 +82,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, issuer: le, owner: o, domain: x}
             exp_annotations:
-              summary: Certificate x is about to expire without having been renewed
-              description: "80% of the time between renewal date and expiry of the certificate for x from le (o) has passed. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Certificate x is about to expire without having been renewed"
+              description: "The certificate for x (issuer le, owner o) has not been renewed, and 80% of the time between its renewal date and its expiry has passed."
       - alertname: CertificateExpired
         eval_time: 150m
       - alertname: CertificateExpired
@@ -93,8 +91,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, issuer: le, owner: o, domain: x, expires: then}
             exp_annotations:
-              summary: Certificate x has expired
-              description: "The certificate for x from le of o expired at then. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Certificate x has expired"
+              description: "The certificate for x (issuer le, owner o) expired at then."
 
   # In the first hour, nothing is to be expected; then one node sees an error ahead, and later both do.
   - interval: 1m
@@ -111,15 +109,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
-              summary: Visitors see errors, or will in less than a day if nobody does anything
-              description: "It is 3h 0m 0s until then. The home page and GET /api/v1/forecast say which certificate is the first. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "A certificate outage has begun, or is predicted within a day"
+              description: "Time until clients get TLS errors unless somebody intervenes: 3h 0m 0s."
       - alertname: VisitorsNoticeSoon
         eval_time: 330m # it has expired, and the alert stays
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
-              summary: Visitors see errors, or will in less than a day if nobody does anything
-              description: "It is -30m 0s until then. The home page and GET /api/v1/forecast say which certificate is the first. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "A certificate outage has begun, or is predicted within a day"
+              description: "Time until clients get TLS errors unless somebody intervenes: -30m 0s."
 
   # A CRL expires after four hours, and needs attention after one.
   - interval: 1m
@@ -142,8 +140,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, owner: o, host: gate, issuer: private}
             exp_annotations: &crl_expires
-              summary: The CRL of private on gate is about to expire
-              description: "In 2h 0m 0s, services that use it refuse all clients. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root expires, load a new one with `acme-manager-server storage ca-signed root.crl`. Dismiss a host that no longer exists."
+              summary: "The CRL of private on gate is about to expire"
+              description: "The CRL expires in 2h 0m 0s. Services that use this CRL will then reject all client certificates."
       - alertname: AgentCrlExpiresSoon
         eval_time: 120m
         exp_alerts:
@@ -169,8 +167,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, cause: dns}
             exp_annotations:
-              summary: Renewals at le are failing (dns)
-              description: "2 certificates from le have failed to renew at least twice in a row; cause: dns. The certificate's page says why, and what to do; so does `renewal` in GET /api/v1/certificate/metadata."
+              summary: "Renewals at issuer le are failing (cause: dns)"
+              description: "2 certificates from issuer le have failed to renew at least twice in a row."
 
   # It fires until the certificate has another key.
   - interval: 1m
@@ -185,8 +183,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: x}
             exp_annotations:
-              summary: The private key of x was disclosed
-              description: "Somebody pasted it into a request, where everybody who may list the certificates of o could read it. Renew it: the new certificate gets a new key. Then revoke earlier versions that are still valid, on its page."
+              summary: "The private key of x was exposed"
+              description: "The key was pasted into a certificate request, where anyone who may list the certificates of o could read it."
       - alertname: PrivateKeyDisclosed
         eval_time: 2h
 
@@ -205,8 +203,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: x, name: x-1, client: Caddy/2.6.2}
             exp_annotations:
-              summary: The ACME client with the certificate x has not renewed it
-              description: "Caddy/2.6.2 of o should have renewed it by now. Check the log of the client on its host. If nobody needs the certificate any more, delete it."
+              summary: "An ACME client has not renewed the certificate x"
+              description: "The ACME client Caddy/2.6.2 (owner o) should have renewed this certificate by now."
 
   # Two hosts that are late get there; one that serves something else does not, whichever node is asked.
   - interval: 1m
@@ -227,8 +225,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: y}
             exp_annotations:
-              summary: Certificate y is not in use everywhere
-              description: "1 hosts of o still have an old certificate for y from le, or do not serve the installed one. GET /api/v1/certificate/reports names them. The agent there has not installed the current one. To see why: `systemctl status acme-manager-client`."
+              summary: "Certificate y is not deployed on all of its hosts"
+              description: "1 hosts still have an old certificate for y (issuer le, owner o), or do not serve the installed certificate."
 
   # A leader, then none; a new one; then two.
   - interval: 1m
@@ -247,8 +245,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
-              summary: ACME Manager cluster has no leader
-              description: "No certificate is requested, renewed or changed. `/ready` of each node says why it doesn't lead. Start those that are off: `systemctl start acme-manager`."
+              summary: "ACME Manager cluster has no leader"
+              description: "Certificates can't be requested, renewed or changed."
       - alertname: TwoClusterLeaders
         eval_time: 25m
       - alertname: TwoClusterLeaders
@@ -256,8 +254,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
-              summary: 2 ACME Manager nodes claim to be the leader
-              description: "They have said so for two minutes. Compare `/ring` on them: there are two clusters under one job, or the clocks or storage of some nodes are wrong. Only one of the two can write to storage."
+              summary: "2 ACME Manager nodes claim to be the leader"
+              description: "More than one node has reported the leader role for two minutes."
 
   # Nothing is scraped at all.
   - interval: 1m
@@ -267,8 +265,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: ACME Manager cluster has no leader
-              description: "No certificate is requested, renewed or changed. `/ready` of each node says why it doesn't lead. Start those that are off: `systemctl start acme-manager`."
+              summary: "ACME Manager cluster has no leader"
+              description: "Certificates can't be requested, renewed or changed."
 
   # Of three nodes, one knows no leader: at first none does, later only that one.
   - interval: 1m
@@ -287,8 +285,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: c}
             exp_annotations:
-              summary: c can't reach the leader
-              description: "Requests that change something fail at this node, and it may not help to elect the next leader. Give all nodes the same `ring_keys` and different names. Open port 7946 (UDP and TCP) and the API's between them. Each has to accept the others' TLS certificates, with `-server.tls-client-ca-file` also as those of clients."
+              summary: "c can't reach the leader"
+              description: "Write requests to this node fail, and the node may be unable to vote in the next leader election."
 
   # Of three voters one goes after twenty minutes, another after forty.
   - interval: 1m
@@ -311,8 +309,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager}
             exp_annotations:
-              summary: ACME Manager has no majority if one more node fails
-              description: "2 nodes are up. If only a minority is left, renewals stop until one of them takes over. Start the node again: `systemctl start acme-manager`. If it ends at once, `systemctl status acme-manager` says why; if it runs, its `/ready`. If it will not come back, forget it on the Cluster page once there is a leader: it counts as a voter until then."
+              summary: "ACME Manager loses its quorum if one more node fails"
+              description: "At least one node is down, and 2 are up. Without a quorum, renewals stop until a remaining node becomes the leader."
       - alertname: QuorumLost
         eval_time: 35m
       - alertname: ACMEManagerDown
@@ -320,15 +318,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, instance: b}
             exp_annotations:
-              summary: ACME Manager instance b is down
-              description: "Prometheus has had no metrics from it for 5 minutes. Start the node again: `systemctl start acme-manager`. If it ends at once, `systemctl status acme-manager` says why; if it runs, its `/ready`. If it will not come back, forget it on the Cluster page once there is a leader: it counts as a voter until then."
+              summary: "ACME Manager instance b is down"
+              description: "Prometheus has not been able to scrape this node for 5 minutes."
       - alertname: QuorumLost
         eval_time: 45m
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
-              summary: Only 1 ACME Manager nodes are up, which is not a majority
-              description: "No node has taken over either, so certificates can be read but not issued or renewed. Start those that are missing on `/ring`: `systemctl start acme-manager`. Only if they are gone for good, and no other takes over by itself, start one with `-ring.force-new-cluster`, once: if the others still run, two leaders place orders."
+              summary: "Only 1 ACME Manager nodes are up, which is not a majority"
+              description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed."
 
   # A cluster of one, and one of five with a node down: neither is at risk.
   - interval: 1m
@@ -375,8 +373,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a}
             exp_annotations:
-              summary: The clock of a is off by 1m 0s
-              description: "Its time differs from that of Prometheus. See with `timedatectl` which of them is wrong, and correct that one. Leave the nodes running: all plans are made anew."
+              summary: "The clock of a is off by 1m 0s"
+              description: "The node's clock differs from the clock of Prometheus."
 
   - interval: 1m
     input_series:
@@ -424,8 +422,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: Issuer le no longer offers a profile that 3 certificates have
-              description: "They can't be renewed any more. If the CA no longer offers a profile, choose another one for these certificates. If its own certificate ends, it needs a new one."
+              summary: "Issuer le no longer offers a profile that 3 certificates use"
+              description: "These certificates can't be renewed."
       - alertname: RenewalWindowsMoved
         eval_time: 5m
       - alertname: RenewalWindowsMoved
@@ -433,8 +431,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: le wants many certificates replaced early
-              description: "Within an hour, it has moved at least ten renewal windows ahead. Each is renewed within hours. *Replace now* is faster."
+              summary: "Issuer le asks for early renewal of many certificates"
+              description: "Within an hour, the CA has brought forward the renewal windows (ARI) of at least ten certificates."
       - alertname: ChainIncomplete
         eval_time: 5m
       - alertname: ChainIncomplete
@@ -442,8 +440,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: Issuer le sends certificates that clients refuse
-              description: "The log says what they lack. Have the CA send what the log names, and renew them. If a root is missing, add it to `ca_bundle`."
+              summary: "Issuer le sends certificates that clients reject"
+              description: "Clients can't verify at least one certificate that was issued in the last day."
       - alertname: NodeNotLoaded
         eval_time: 5m
       - alertname: NodeNotLoaded
@@ -451,8 +449,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: b}
             exp_annotations:
-              summary: b has not loaded the certificates and tokens yet
-              description: "It answers 503 until a leader has read everything from Vault: see /ready, and the log of the leader. If storage is off or sealed, start it, and unseal a Vault: `vault operator unseal`. Of embedded storage, `acme-manager-server storage status` says what is wrong."
+              summary: "b has not loaded the certificates and tokens yet"
+              description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log."
       - alertname: RingUnencrypted
         eval_time: 50m
       - alertname: RingUnencrypted
@@ -460,8 +458,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a}
             exp_annotations:
-              summary: Anyone who can reach a can join the ring
-              description: "They can read, change and stop everything in it. Make a key: `openssl rand -base64 32`. Set `common.ring_keys` on all nodes to `[plaintext, KEY]`, then to `[KEY, plaintext]`, then to `[KEY]`, each once the log of every node has `configuration applied` for the one before."
+              summary: "Gossip traffic of a is not encrypted"
+              description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it."
       - alertname: ApiUnencrypted
         eval_time: 50m
       - alertname: ApiUnencrypted
@@ -469,8 +467,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: b}
             exp_annotations:
-              summary: Anyone on the way to b can read tokens and private keys
-              description: "Its API has no TLS. Anybody on the way can read tokens, API keys and private keys. To change that without locking anybody out: `acme-manager-server init -tls`. If a proxy or the network protects them, set `tls.allow_plain_http`."
+              summary: "The API of b does not use TLS"
+              description: "The node serves its API over plain HTTP."
       - alertname: DependencyFailing
         eval_time: 5m
       - alertname: DependencyFailing
@@ -478,8 +476,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a, part: dns route53}
             exp_annotations:
-              summary: "a lacks something it needs: dns route53"
-              description: "Requests or renewals that need it fail. `/ready` of that node says what it is, and what helps."
+              summary: "A dependency of a is failing: dns route53"
+              description: "Requests or renewals that need this dependency may fail."
       - alertname: IssuerUnhealthy
         eval_time: 5m
       - alertname: IssuerUnhealthy
@@ -487,8 +485,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: Issuer le health check failing
-              description: "It has been unhealthy for 10 minutes: a node can't reach the CA, or the CA refuses our account. GET /api/v1/issuers has the error. Correct what the page Issuers names: the way to the CA, the CAs to trust (`ca_bundle`), or the issuer's settings, such as `ca_dir_url` if the CA has closed."
+              summary: "Issuer le health check failing"
+              description: "For 10 minutes, at least one node has been unable to use this CA."
       - alertname: ConfigError
         eval_time: 50m
       - alertname: ConfigError
@@ -496,8 +494,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a}
             exp_annotations:
-              summary: a can't use its config.yml
-              description: "The log lists every error. Correct what is named here: `acme-manager-server -config-check`. The previous configuration stays in use until then."
+              summary: "a can't use its config.yml"
+              description: "The node's log lists every error."
 
   # One warning has passed, another comes again and again. An error counts at once, also the first of its kind.
   - interval: 1m
@@ -516,15 +514,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: b, level: warn, caller: dns.writer}
             exp_annotations:
-              summary: The log of b says what nothing else tells
-              description: "The page Cluster has its words, which come from dns.writer. Mend what it names: `journalctl -u acme-manager -p warning` there says more. Then have it look again: `systemctl reload acme-manager`."
+              summary: "b logs errors or repeated warnings"
+              description: "The messages come from dns.writer, and no other alert covers them. The Cluster page shows their text."
       - alertname: LogWarns
         eval_time: 330m
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: c, level: error, caller: api.tls}
             exp_annotations:
-              summary: The log of c says what nothing else tells
-              description: "The page Cluster has its words, which come from api.tls. Mend what it names: `journalctl -u acme-manager -p warning` there says more. Then have it look again: `systemctl reload acme-manager`."
+              summary: "c logs errors or repeated warnings"
+              description: "The messages come from api.tls, and no other alert covers them. The Cluster page shows their text."
       - alertname: LogWarns
         eval_time: 400m
 
@@ -551,15 +549,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, version: "2", revision: r}
             exp_annotations:
-              summary: The ACME Manager nodes do not use the same config.yml
-              description: "The settings for a certificate then depend on which node is the leader. Only secret_id may differ. Orders go by the leader's configuration: give all nodes the same `issuer` in config.yml."
+              summary: "The ACME Manager nodes do not use the same config.yml"
+              description: "The settings that apply to a certificate depend on which node is the leader."
       - alertname: ConfigNeedsRestart
         eval_time: 120m
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: b}
             exp_annotations:
-              summary: b must be restarted to apply its config.yml
-              description: "The log lists the changed settings that are only read at startup. Restart it: `systemctl restart acme-manager`. If the new file says where storage is, stop all nodes first (backups in the manual)."
+              summary: "b must be restarted to apply its config.yml"
+              description: "The node's log lists the changed settings that are only read at startup."
 
   # An upgrade, node by node: a node of another release computes another hash of the same file.
   - interval: 1m
@@ -593,8 +591,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager-east, instance: a}
             exp_annotations:
-              summary: ACME Manager instance a is down
-              description: "Prometheus has had no metrics from it for 5 minutes. Start the node again: `systemctl start acme-manager`. If it ends at once, `systemctl status acme-manager` says why; if it runs, its `/ready`. If it will not come back, forget it on the Cluster page once there is a leader: it counts as a voter until then."
+              summary: "ACME Manager instance a is down"
+              description: "Prometheus has not been able to scrape this node for 5 minutes."
 
   # The only node, or the leader, is not reached for a moment, again and again.
   - interval: 1m
@@ -611,22 +609,22 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le, owner: o, domain: x}
             exp_annotations:
-              summary: Certificate x is not in use everywhere
-              description: "1 hosts of o still have an old certificate for x from le, or do not serve the installed one. GET /api/v1/certificate/reports names them. The agent there has not installed the current one. To see why: `systemctl status acme-manager-client`."
+              summary: "Certificate x is not deployed on all of its hosts"
+              description: "1 hosts still have an old certificate for x (issuer le, owner o), or do not serve the installed certificate."
       - alertname: RevocationsWaiting
         eval_time: 7h
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager}
             exp_annotations:
-              summary: 3 certificates have not been revoked yet
-              description: "Their revocation was requested, but their CAs have not answered for hours. The leader keeps trying until their CA answers. Its log names them: `journalctl -u acme-manager -g 'not revoked yet'`."
+              summary: "3 certificates have not been revoked yet"
+              description: "The revocations were requested, but the CA has not responded for hours."
       - alertname: IssuerBudgetExhausted
         eval_time: 7h
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: Renewals at le are held back by its rate limits
-              description: "9 certificates whose renewal is due are held back, so that le does not refuse them. Spread the certificates over more time or another CA, or ask this one for higher limits."
+              summary: "Renewals at issuer le are delayed by its rate limits"
+              description: "9 certificates are due for renewal, but are held back to stay within the CA's rate limits."
 
   # Three certificates wait for a CA that does not answer; it has refused another for good.
   - interval: 1m
@@ -645,8 +643,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager}
             exp_annotations:
-              summary: 3 certificates have not been revoked yet
-              description: "Their revocation was requested, but their CAs have not answered for hours. The leader keeps trying until their CA answers. Its log names them: `journalctl -u acme-manager -g 'not revoked yet'`."
+              summary: "3 certificates have not been revoked yet"
+              description: "The revocations were requested, but the CA has not responded for hours."
 
   # Once a day, the leader looks for what CAs have revoked.
   - interval: 1m
@@ -663,8 +661,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: zerossl}
             exp_annotations:
-              summary: zerossl has revoked certificates
-              description: "They are being renewed; the leader's log names them: certificate revoked by its CA. Ask the CA why. If a private key has leaked, there is more to do. Renew it: the new certificate gets a new key. Then revoke earlier versions that are still valid, on its page."
+              summary: "Issuer zerossl has revoked certificates"
+              description: "The CA's CRL lists certificates that this server manages."
 
   # The leader is another one after two hours; what waits goes on waiting.
   - interval: 1m
@@ -683,8 +681,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: Renewals at le are held back by its rate limits
-              description: "9 certificates whose renewal is due are held back, so that le does not refuse them. Spread the certificates over more time or another CA, or ask this one for higher limits."
+              summary: "Renewals at issuer le are delayed by its rate limits"
+              description: "9 certificates are due for renewal, but are held back to stay within the CA's rate limits."
 
   # At the start the CA asks for three hours' patience, another for half an hour.
   - interval: 1m
@@ -703,8 +701,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, issuer: le}
             exp_annotations:
-              summary: Issuer le has asked us to stop ordering
-              description: "It responded with rateLimited or Retry-After; orders resume at 1970-01-01 03:00:00 +0000 UTC. For details: GET /api/v1/issuers. Spread the certificates over more time or another CA, or ask this one for higher limits."
+              summary: "Issuer le has asked this server to pause its orders"
+              description: "The CA responded with rateLimited or Retry-After. Orders resume at 1970-01-01 03:00:00 +0000 UTC. For details, call GET /api/v1/issuers."
       - alertname: IssuerPaused
         eval_time: 190m
 
@@ -725,8 +723,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
-              summary: No ACME Manager node is renewing certificates
-              description: "There is a leader, but the renewal worker is not running on it. The leader may not have read everything from Vault yet: see its /ready. The log of that node says why: `journalctl -u acme-manager -p warning`."
+              summary: "No ACME Manager node is renewing certificates"
+              description: "The renewal worker is not running on the leader. Check /ready on the leader: it may still be reading from storage."
 
   # One failure is no outage; reads that fail minute by minute are.
   - interval: 1m
@@ -747,8 +745,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, instance: a}
             exp_annotations:
-              summary: a can't use Vault
-              description: "Operations or logins have failed for 10 minutes. Renewals are on hold until Vault works again; see /ready for the cause. If storage is off or sealed, start it, and unseal a Vault: `vault operator unseal`. Of embedded storage, `acme-manager-server storage status` says what is wrong."
+              summary: "a can't use Vault"
+              description: "Storage operations or logins have failed for 10 minutes, so renewals are on hold. /ready on the node shows the cause."
 
   # Two long delays are no problem; one each minute is.
   - interval: 1m
@@ -765,8 +763,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a}
             exp_annotations:
-              summary: a stands still again and again
-              description: "Its tasks have waited for longer than a second 10 times within 10 minutes. Meanwhile it answers nobody, and may lose its leadership: it needs more CPU time. The log of that node says why: `journalctl -u acme-manager -p warning`."
+              summary: "a stalls repeatedly"
+              description: "The node's event loop was blocked for more than a second 10 times in 10 minutes. During a stall, the node answers no requests and may lose leadership."
 
   - interval: 1m
     input_series:
@@ -782,8 +780,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager, instance: a}
             exp_annotations:
-              summary: a can't use its storage
-              description: "It is not the cluster's storage, or its records are too new for the program: see /ready. If the node has another storage, correct `storage` in its config.yml, and restart it, but no others with that file, or, with embedded storage, stop it, run `acme-manager-server storage reset`, start it. To go on with that one instead, accept it (backups in the manual): what it lacks is lost."
+              summary: "a can't use its storage"
+              description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which."
       - alertname: StorageWentBack
         eval_time: 10m
       - alertname: StorageWentBack
@@ -791,8 +789,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a}
             exp_annotations:
-              summary: Vault was restored from a snapshot
-              description: "Newer certificates and tokens may be lost: see /ready, and the log of a. What is back is in use again: delete certificates and revoke tokens that should be gone. Renew what is older, and request again what is lost."
+              summary: "Vault was restored from a snapshot"
+              description: "Recent certificates and tokens may be lost. /ready and the log of a list the differences."
 
   # An hourly backup was made once, after ten minutes; node `b` has not read of it. Nobody makes any in the other cluster.
   # In the new one, none has succeeded: the metric is 0, but this test begins in 1970.
@@ -822,19 +820,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: new}
             exp_annotations:
-              summary: No backup of ACME Manager has succeeded yet
-              description: "The regular backup was not made in time. See why on the hosts that make it: `journalctl -u acme-manager-backup`."
+              summary: "No backup of ACME Manager has succeeded yet"
+              description: "The scheduled backup is overdue."
       - alertname: BackupMissing
         eval_time: 170m # 10 + 90 + 60, and some
         exp_alerts:
           - exp_labels: {severity: warning, job: new}
             exp_annotations:
-              summary: No backup of ACME Manager has succeeded yet
-              description: "The regular backup was not made in time. See why on the hosts that make it: `journalctl -u acme-manager-backup`."
+              summary: "No backup of ACME Manager has succeeded yet"
+              description: "The scheduled backup is overdue."
           - exp_labels: {severity: warning, job: acme-manager}
             exp_annotations:
-              summary: The last backup of ACME Manager is 2h 40m 0s old
-              description: "The regular backup was not made in time. See why on the hosts that make it: `journalctl -u acme-manager-backup`."
+              summary: "The last backup of ACME Manager is 2h 40m 0s old"
+              description: "The scheduled backup is overdue."
 
   # `mail` is never reached, `chat` once in a while.
   - interval: 1m
@@ -853,8 +851,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, receiver: mail}
             exp_annotations:
-              summary: ACME Manager can't send messages to mail
-              description: "Problems are not told there. The page Notifications shows why, and can send a test message."
+              summary: "ACME Manager can't send notifications to mail"
+              description: "This receiver is not being notified of alerts."
 
   # `ok` works each ten minutes, `hangs` did once, `never` has never come to an end; `off` ran on a former leader.
   - interval: 1m
@@ -879,8 +877,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: a, worker: hangs}
             exp_annotations:
-              summary: Worker hangs on a has not completed a run
-              description: "No successful run for three intervals and ten minutes. The log of that node says why: `journalctl -u acme-manager -p warning`."
+              summary: "Worker hangs on a has not completed a run"
+              description: "The worker has had no successful run for three intervals plus ten minutes."
 
   # One failure is made good by the next attempt; a storage that takes nothing is not.
   - interval: 1m
@@ -897,5 +895,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: b}
             exp_annotations:
-              summary: b can't store the audit log
-              description: "Entries wait on its disk, if common.rootpath_certificate is set, and beyond a thousand they are only in its log: docs/audit.md. If storage is off or sealed, start it, and unseal a Vault: `vault operator unseal`. Of embedded storage, `acme-manager-server storage status` says what is wrong."
+              summary: "b can't store the audit log"
+              description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log."

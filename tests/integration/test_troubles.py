@@ -108,6 +108,7 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
     quick = {"http_client_retry_max": 1, "http_client_retry_wait_max": 1}
     async with open_site(tmp_path, common=quick) as site, site.node.anonymous(**AS_ADMINISTRATOR) as client:
         operator = Operator(site=site, client=client)
+        await check_runbook_url(client)
         with case("tokens with few uses"):
             await site.bao.api("POST", ROLE, {"token_num_uses": 100})
             await end_logins(site)
@@ -123,6 +124,8 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
                 made = re.search(r"^secret_id +(\S+)", (await operator.run(known.advice))[1], re.MULTILINE)
                 assert made
                 operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
+
+        await refuse_login_and_follow_the_advice(operator)
 
         with case("a right is missing"):
             policy = POLICY.read_text().replace('["create", "read", "update", "delete"]', '["read"]')
@@ -159,6 +162,36 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
             async with operator.told("restart"):
                 await site.node.program.stop()
                 await site.node.start()
+
+
+async def refuse_login_and_follow_the_advice(operator):
+    site, client = operator.site, operator.client
+    valid = yaml.safe_load((site.node.folder / "config.yml").read_text())["storage"]["vault"]["secret_id"]
+    await site.bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": valid})
+    await end_logins(site)
+    known = entry_of("login refused")
+
+    async def storage_alert() -> str:
+        home = (await client.get("/ui/", headers={"Accept": "application/json"})).json()
+        return "".join(alert["detail"] for alert in home["troubles"] if alert["key"] == "storage")
+
+    async def storage_works() -> bool:
+        return not await storage_alert()
+
+    await eventually(storage_alert)
+    assert (await storage_alert()).endswith(known.standing)
+    made = re.search(r"^secret_id +(\S+)", (await operator.run(known.advice))[1], re.MULTILINE)
+    operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
+    operator.reload()
+    await eventually(storage_works)
+
+
+async def check_runbook_url(client):
+    """Follow the link that the Prometheus alert rules build from a node's metrics."""
+    metrics = (await client.get("/metrics")).text
+    url = re.search(r'^acme_manager_manual_info\{url="(.+)"\}', metrics, re.MULTILINE)
+    page = await client.get(f"{url[1]}?page=troubles")
+    assert f'id="{entry_of("storage").anchor}"' in page.text
 
 
 async def end_logins(site: Site) -> None:

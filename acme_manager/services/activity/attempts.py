@@ -136,7 +136,10 @@ class Attempts:
         except Exception as error:
             outcome = FAILED
             if isinstance(error, AcmeManagerError):
-                record |= {"error": shortened_but_links(str(error), _LONGEST), "cause": classify(error).name}
+                cause = classify(error)
+                record |= {"error": shortened_but_links(str(error), _LONGEST), "cause": cause.name}
+                if cause.runbook_key:
+                    record["runbook_key"] = cause.runbook_key
             else:
                 record["error"] = f"internal error; {LEADERS_LOG}"
             if isinstance(error, IssuanceFailed) and error.problem is not None:

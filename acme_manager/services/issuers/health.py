@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.domain.causes import PRIVATE_CA
+from acme_manager.domain.causes import PRIVATE_CA, classify
 from acme_manager.domain.keys import cut_short
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, PrivateCaFault, StorageUnavailable
@@ -53,6 +53,11 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
         """What will go wrong with the next renewals, although the CA is healthy; empty if nothing is known to."""
         return "; ".join(self._warnings())
 
+    @property
+    def warning_key(self) -> str:
+        """The key of the runbook entry for the warning."""
+        return "profile" if self.own_end is None else "CA expiry"
+
     def _warnings(self) -> Iterator[str]:
         if self.own_end is not None:
             yield (
@@ -63,6 +68,15 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
             names, number = ", ".join(f"'{name}'" for name in sorted(self.withdrawn)), sum(self.withdrawn.values())
             whose = "1 certificate can't be" if number == 1 else f"{number} certificates can't be"
             yield f"the CA no longer offers the profile {names}: {whose} renewed until you choose another profile"
+
+
+def _runbook_key(error: AcmeManagerError | None) -> str:
+    """Return the key of the runbook entry for the error of a health check."""
+    if isinstance(error, PrivateCaFault):
+        return PRIVATE_CA
+    if error is not None and classify(error).name == "account":
+        return "issuer account"
+    return "ca_unavailable"
 
 
 class IssuerFindings:
@@ -92,7 +106,7 @@ class IssuerFindings:
         at, before, ok = self._clock.now(), self._findings.get(issuer), error is None
         finding = IssuerFinding(
             error="" if error is None else str(error),
-            cause=PRIVATE_CA if isinstance(error, PrivateCaFault) else "ca_unavailable",
+            cause=_runbook_key(error),
             directory=not isinstance(error, DirectoryUnavailable),
             since=before.since if before and before.ok is ok else at,
             checked_at=at,
@@ -178,7 +192,7 @@ class IssuerHealth:
             if known and now.ok:
                 _log.info("issuer healthy again", issuer=name)
             if now.warning not in {"", warned}:
-                _log.warning("renewals will fail", issuer=name, reason=now.warning, told="profile")
+                _log.warning("renewals will fail", issuer=name, reason=now.warning, told=now.warning_key)
 
     async def _look_through(self, name: str, since: datetime | None) -> tuple[Counter[str], int, datetime | None]:
         """Look through an issuer's certificates; `since` is when it began to use this CA, if there was another before.

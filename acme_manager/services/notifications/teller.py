@@ -49,6 +49,7 @@ from acme_manager.services.base import Base
 from acme_manager.services.catalogue.hosts import HOST
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.problems.alerts import Alerts, Mine, Snapshot, of_nodes
+from acme_manager.services.problems.server_url import server_url
 from acme_manager.services.problems.troubles import LEADER, Surroundings, leaderless, own_troubles
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.shared import Fact
@@ -234,9 +235,7 @@ class Teller:
         await together(deliver, self.notifier.receivers, at_once=4)
 
     def _link(self) -> str:
-        config, cluster = self.around.settings.config, self.around.cluster
-        own = (str(one["url"]) for one in cluster.members() if one["name"] == cluster.name and one.get("url"))
-        return config.ui.external_url or next(own, "")
+        return server_url(self.around.settings, self.around.cluster)
 
     def _now(self) -> float:
         return self.around.clock.now().timestamp()

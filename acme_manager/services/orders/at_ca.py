@@ -24,6 +24,7 @@ from acme_manager.errors import (
     IssuanceTimedOut,
     IssuerUnavailable,
     OrderLost,
+    OrderStalled,
     OrderUnderWay,
 )
 from acme_manager.ports import Challenge, IssuedChain, Issuer, OrderRequest, PlacedOrder, Solver, Step, Trace
@@ -111,7 +112,7 @@ class Order:
         if self._time.cancelled_caught and self._alone:
             if trio.current_time() >= self._end:
                 await self.open_orders.forget(self.record)
-            raise IssuerUnavailable(f"issuer '{self.issuer}': no certificate in time: {self._stage}")
+            raise OrderStalled(f"issuer '{self.issuer}': no certificate in time: {self._stage}")
         if self._time.cancelled_caught:
             limit = f"{self.settings.common.cert_timeout:g} s (common.cert_timeout)"
             raise IssuanceTimedOut(f"the order was not finished within {limit}; the next request resumes it")
@@ -162,7 +163,7 @@ class Order:
         """
         config = self.settings.issuers.get(self.issuer)
         if self._stage == _VALIDATING and not self._alone and config is not None and config.fallback:
-            raise IssuerUnavailable(f"issuer '{self.issuer}': {self._stage}", wait)
+            raise OrderStalled(f"issuer '{self.issuer}': {self._stage}", wait)
         if not self._alone:
             self._alone, self._end = True, trio.current_time() + self.longest
             key = self.record.certificate.id.key

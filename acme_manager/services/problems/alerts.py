@@ -47,6 +47,7 @@ from acme_manager.services.problems.grouping import (
     host_troubles,
     strangers,
 )
+from acme_manager.services.problems.server_url import ManualUrlMetric
 from acme_manager.services.problems.troubles import PLAIN, Surroundings, own_troubles, troubles
 from acme_manager.services.problems.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.renewal.ari import moved_windows
@@ -163,7 +164,7 @@ def _certificates(wrong: Iterable[CatalogueEntry], forecast: Forecast) -> Iterat
         said = one.condition
         if said.code in OF_HOSTS or said.code in _OWN:
             continue
-        passing = said.cure != Cure.PERSON and (said.failures < _TRIES or said.cause in _COVERED)
+        passing = said.cure != Cure.PERSON and (said.failures < _TRIES or said.runbook_key in _COVERED)
         if said.cause and passing and said.tone is not Tone.BAD:
             continue
         issuer, what = one.certificate.next_issuer, "renewal" if said.code in _RENEWAL else said.code
@@ -190,6 +191,7 @@ def _at(key: str, issuer: str, zone: str, found: Sequence[Case]) -> Trouble:
         worse=max((at for one in found if (at := one.expired) is not None), default=None),
         page=of_certificate(first.first.about) if len(found) == 1 else all_of_them,
         cause=" ".join(first.first.cause) if len(causes) == 1 else "",
+        runbook_key=first.condition.runbook_key,
     )
 
 
@@ -276,11 +278,13 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
 ) -> ProblemServices:
     """Make what finds problems, from all that can have one."""
     context = base.context
+    context.registry.register(ManualUrlMetric(context.settings, base.ring))
     surroundings = Surroundings(
         cluster=base.ring,
         settings=context.settings,
         clock=context.clock,
         health=health.health,
+        storage_denial=health.storage_denial,
         dependencies=health.dependencies,
         backup=health.backup,
         issuer_findings=context.findings,

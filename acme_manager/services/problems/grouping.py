@@ -239,6 +239,7 @@ def _behind(hosts: Sequence[Host], forecast: Forecast) -> Trouble:
         by=forecast.by(one.trouble for one in hosts),
         page=_page(first.name if alone else first.wrong[0].title),
         cause=" ".join(f"{one.use} {one.id.key}" for one in first.wrong),
+        runbook_key=first.wrong[0].use.value,
     )
 
 

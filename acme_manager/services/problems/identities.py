@@ -27,6 +27,7 @@ def identity_alerts(report: IdentityReport) -> Iterator[Trouble]:
             detail=f"{facts} {entry.standing}",
             page=of_certificate(CertificateId.from_key(finding.key)),
             cause="identities",
+            runbook_key="identities",
         )
     unlisted = report.total - len(report.findings)
     if unlisted:
@@ -37,4 +38,5 @@ def identity_alerts(report: IdentityReport) -> Iterator[Trouble]:
             title=entry.about(f"{unlisted:,} more certificates"),
             detail=f"The leader's log lists all of them: `{command}`. {entry.standing}",
             cause="identities",
+            runbook_key="identities",
         )

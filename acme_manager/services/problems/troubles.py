@@ -5,30 +5,33 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.budget import ACCOUNT, Bucket
+from acme_manager.domain.causes import PRIVATE_CA
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.limits import LimitKind
 from acme_manager.domain.notices import Trouble
 from acme_manager.domain.request import listed
 from acme_manager.domain.runbook import entry_of, runbook
 from acme_manager.domain.titles import address
-from acme_manager.errors import NoQuorum, RingNotReady, WrongStorage
+from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.ports import Clock, Cluster
 from acme_manager.ring.join import parse_seed
 from acme_manager.services.activity.fetches import PlainHttp
 from acme_manager.services.backup.backup import LatestBackup
 from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.duties import WorkerRuns
-from acme_manager.services.issuers.health import IssuerFindings
+from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings
 from acme_manager.services.limits.budgets import IssuerBudget
 from acme_manager.services.problems.identities import identity_alerts
-from acme_manager.services.readiness import Dependencies, Health, trouble_of
+from acme_manager.services.readiness import Dependencies, Health, LatestDenial, trouble_of
 from acme_manager.services.renewal.ari import MovedWindows
 from acme_manager.services.settings import Settings
 from acme_manager.services.shared import Entries
@@ -49,6 +52,7 @@ class Surroundings:
     settings: Settings
     clock: Clock
     health: Health
+    storage_denial: LatestDenial
     dependencies: Dependencies
     backup: LatestBackup
     issuer_findings: IssuerFindings
@@ -61,7 +65,7 @@ class Surroundings:
 
 def troubles(around: Surroundings, budgets: Mapping[str, IssuerBudget], *, all: bool, admin: bool) -> list[Trouble]:
     """Return the problems, the worst first. Owners get those that affect their certificates, unless they see `all`."""
-    found = [one if all else _for_owners(one) for one in (*halting(around), *_issuers(around))]
+    found = [*halting(around, for_owner=not all), *_issuers(around, for_owner=not all)]
     if all:
         found += [*_restored(around), *_members(around), *_dependencies(around)]
         found += [*_workers(around), *_budgets(budgets), *_backup(around), *_windows(around)]
@@ -71,37 +75,36 @@ def troubles(around: Surroundings, budgets: Mapping[str, IssuerBudget], *, all: 
     return sorted(found, key=lambda one: one.tone.rank)
 
 
-def _for_owners(one: Trouble) -> Trouble:
-    """Return a trouble with what helps those who don't operate the server, if the runbook has that."""
-    known = next((row for row in runbook().values() if row.others and one.detail.endswith(row.standing)), None)
-    return one if known is None else replace(one, detail=one.detail.removesuffix(known.standing) + known.others)
+def halting(around: Surroundings, *, for_owner: bool = False) -> Iterator[Trouble]:
+    """Yield the alerts that stop all orders and renewals. For `for_owner`, see `known_trouble`."""
+    yield from _leader(around, for_owner=for_owner)
+    yield from _store(around, for_owner=for_owner)
 
 
-def halting(around: Surroundings) -> Iterator[Trouble]:
-    """Yield what stops all orders and renewals."""
-    yield from _leader(around)
-    yield from _store(around)
-
-
-def _leader(around: Surroundings) -> Iterator[Trouble]:
+def _leader(around: Surroundings, *, for_owner: bool = False) -> Iterator[Trouble]:
     why = trouble_of(around.cluster)
     if why is None or _leads_elsewhere(around):
         return
     if isinstance(why, WrongStorage):
-        yield known_trouble(f"storage of {around.cluster.name}", "wrong storage", "This node", why=why, tone=Tone.BAD)
+        key = f"storage of {around.cluster.name}"
+        yield known_trouble(key, why.runbook_key, "This node", why=why, tone=Tone.BAD, for_owner=for_owner)
         return
-    known = {NoQuorum: "quorum", RingNotReady: "joining"}.get(type(why), "cluster")
-    yield known_trouble(LEADER, known, why=f"{_sentence(why)} {_READ_ONLY}", tone=Tone.BAD, page="cluster")
+    runbook_key = "cluster without storage" if isinstance(why, StorageUnavailable) else why.runbook_key or "cluster"
+    detail = f"{_sentence(why)} {_READ_ONLY}"
+    yield known_trouble(LEADER, runbook_key, why=detail, tone=Tone.BAD, page="cluster", for_owner=for_owner)
 
 
-def _store(around: Surroundings) -> Iterator[Trouble]:
+def _store(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
     wrong = around.health.latest.get("storage")
     if wrong:
         detail = (
             f"{_sentence(wrong)} Until it is back, no certificate can be stored, and only those can be fetched that "
             "this node has in memory. Private keys made by the server are only there."
         )
-        yield known_trouble("storage", "storage", why=detail, tone=Tone.BAD)
+        denial = around.storage_denial()
+        runbook_key = denial.runbook_key if denial else "storage"
+        alert = known_trouble("storage", runbook_key, why=detail, tone=Tone.BAD, for_owner=for_owner)
+        yield replace(alert, title=entry_of("storage").title)
 
 
 def _restored(around: Surroundings) -> Iterator[Trouble]:
@@ -109,14 +112,21 @@ def _restored(around: Surroundings) -> Iterator[Trouble]:
         yield known_trouble("restored", "restored", why=rollback)
 
 
-def _issuers(around: Surroundings) -> Iterator[Trouble]:
+def _issuers(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
+    alert = partial(known_trouble, page="issuers", for_owner=for_owner)
     for name, finding in around.issuer_findings.all().items():
         if not finding.ok:
-            yield known_trouble(
-                f"issuer {name}", finding.cause, name, why=finding.error, since=finding.since, page="issuers"
-            )
+            runbook_key = _issuer_runbook_key(around.settings.issuers.get(name), finding)
+            yield alert(f"issuer {name}", runbook_key, name, why=finding.error, since=finding.since)
         if finding.warning:
-            yield known_trouble(f"account at {name}", "profile", name, why=finding.warning, page="issuers")
+            yield alert(f"account at {name}", finding.warning_key, name, why=finding.warning)
+
+
+def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerFinding) -> str:
+    """Return the runbook entry for a failed health check. A private CA has neither an ACME URL nor an account."""
+    if config is None or config.type != VAULT_PKI:
+        return finding.cause
+    return PRIVATE_CA if finding.directory else "private CA unavailable"
 
 
 def _from_before(around: Surroundings) -> Iterator[Trouble]:
@@ -265,11 +275,23 @@ def own_troubles(around: Surroundings) -> Sequence[Trouble]:
     return [*_dependencies(around), *_configuration(around), *_plain_http(around)]
 
 
-def known_trouble(key: str, known: str, *names: str, why: object = "", tone: Tone = Tone.WARN, **more: Any) -> Trouble:
-    """Return a trouble that is in the runbook: what it is about, and why."""
-    entry = entry_of(known)
-    detail = f"{_sentence(why)} {entry.standing}".strip()
-    return Trouble(key=key, tone=tone, title=entry.about(*names), detail=detail, **more)
+def known_trouble(
+    key: str,
+    runbook_key: str,
+    *names: str,
+    why: object = "",
+    tone: Tone = Tone.WARN,
+    for_owner: bool = False,
+    **more: Any,
+) -> Trouble:
+    """Return an alert with the title and advice of a runbook entry. `names` go into the title, `why` before the advice.
+
+    With `for_owner`, the advice is the one for users who don't administer the server, if the entry has such advice.
+    """
+    entry = entry_of(runbook_key)
+    advice = entry.user_advice if for_owner and entry.user_advice else entry.standing
+    detail = f"{_sentence(why)} {advice}".strip()
+    return Trouble(key=key, tone=tone, title=entry.about(*names), detail=detail, runbook_key=runbook_key, **more)
 
 
 def _sentence(text: object) -> str:

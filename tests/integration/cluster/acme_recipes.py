@@ -19,7 +19,8 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.installation import ClientGuide, SetupStep, acme_clients
+from acme_manager.domain.client_guides import ClientGuide, acme_clients
+from acme_manager.domain.installation import SetupStep
 from tests.integration.site import eventually
 from tests.parts.mounts import may_mount
 from tests.parts.node import AS_ADMINISTRATOR
@@ -64,7 +65,7 @@ providers: {{file: {{filename: /etc/traefik/routers.yml}}}}
 ROUTERS = """\
 http:
   routers:
-    shop: {{rule: "Host(`{name}`)", service: noop@internal, tls: {{certResolver: house}}}}
+    shop: {{rule: "Host(`{name}`)", service: noop@internal, tls: {{certResolver: acme-manager}}}}
 """
 PLAYBOOK = """\
 - hosts: localhost

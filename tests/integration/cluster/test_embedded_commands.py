@@ -70,7 +70,7 @@ async def test_what_ready_advises_after_a_snapshot_of_another_cluster_keeps_what
                 for node in cluster.nodes:
                     cluster.power_off(node)
                     cluster.lose_data(node)
-        await eventually(lambda: advises(one, "To go on with that one instead, accept it"))
+        await eventually(lambda: advises(one, "To switch the whole cluster to this node's storage"))
         async with one.anonymous(**AS_ADMINISTRATOR) as client:
             (await client.post("/api/v1/operations/accept-storage", timeout=PATIENCE)).raise_for_status()
         await eventually(lambda: shows(one, tokens[0]))

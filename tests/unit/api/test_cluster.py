@@ -186,4 +186,4 @@ async def test_the_documentation_has_both_answers_of_the_ring() -> None:
         assert forget["security"] == [{"apiKey": []}]
         for method, path in (("post", "/certificate"), ("delete", "/certificate/{name}"), ("post", "/token")):
             words = json.dumps(record["paths"][f"/api/v1{path}"][method]["responses"]["503"])
-            assert "A majority of the nodes is unreachable" in words
+            assert "Quorum lost: a majority of the nodes is unreachable" in words

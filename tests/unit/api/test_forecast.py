@@ -111,7 +111,7 @@ async def test_a_ca_that_is_away_counts_from_the_expiry_of_the_first_certificate
     found = await forecast(api)
     assert (found["until"], found["certificate"]["domain"]) == (60, SHOP)
     assert found["reason"] == "Issuer test is unavailable"
-    assert found["advice"].startswith("It does not answer. Correct what the page Issuers names")
+    assert found["advice"].startswith("It does not answer. Check the CA's status page")
     issuers = api.services.settings.config.issuers
     both = {"test": attrs.evolve(issuers["test"], fallback=("other",)), "other": issuers["test"]}
     api.services.settings.go_by(attrs.evolve(api.services.settings.config, issuers=both))
@@ -123,7 +123,7 @@ async def test_storage_that_is_away_and_a_server_certificate_that_ends_concern_a
     api.services.dependencies.ends["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
     found = await forecast(api)
     assert (found["until"], found["certificate"]["domain"]) == (80, MAIL)  # the other one is renewed before
-    assert found["reason"] == "A certificate runs out: server certificate"
+    assert found["reason"] == "A certificate in the server's configuration is expiring: server certificate"
     api.services.health.latest = {"storage": "Vault is sealed"}
     found = await forecast(api)
     assert (found["until"], found["reason"]) == (60, "Storage is unavailable")

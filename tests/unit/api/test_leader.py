@@ -75,7 +75,7 @@ async def test_without_either_the_start_says_what_to_change(flags: Flags, tmp_pa
         wrong = await looked(Telling(leader.url), Tls(flags))
     assert wrong is not None
     assert f"the leader 'node-b' at {leader.url} can't be reached: certificate verify failed: self-signed" in wrong
-    assert "Set `common.ring_keys` on all nodes" in wrong
+    assert "change `common.ring_keys` on all nodes" in wrong
 
 
 @pytest.mark.parametrize("trusted", [True, False])

@@ -64,7 +64,7 @@ async def test_an_api_that_others_can_listen_to_is_told_loudly(tls: TlsConfig, a
                 assert await watched.look() == {}
         assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
         assert world.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
-        assert ("The API has no TLS" in shown(world)) is exposed
+        assert ("The API does not use TLS" in shown(world)) is exposed
 
 
 async def test_a_node_that_alone_lacks_tls_says_so_at_once() -> None:
@@ -86,7 +86,7 @@ async def test_whoever_comes_without_tls_is_named_while_both_are_served() -> Non
         assert [(one.owner, one.program) for one in api.world.services.plain.callers()] == [
             ("alice", "acme-manager-client/0.1")
         ]
-        assert "Requests without TLS are still served" in shown(api.world)
+        assert "The server still accepts requests without TLS" in shown(api.world)
         with api.world.services.catalogue.following(), api.world.services.reports.following():
             needs = api.world.services.alerts
             assert needs.of(await needs.look(), None) == {}, "people are at it"

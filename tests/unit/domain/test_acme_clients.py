@@ -1,20 +1,11 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 import yaml
 
-from acme_manager.domain.installation import acme_clients, example_name, find_client
-
-ROOT = Path(__file__).parents[3]
-
-
-def test_each_block_of_the_manual_is_a_step() -> None:
-    page = (ROOT / "docs/acme-clients.md").read_text()
-    assert [client.name for client in acme_clients()] == re.findall(r"^## (.+)$", page, re.MULTILINE)
-    assert 2 * sum(len(client.steps) for client in acme_clients()) == len(re.findall(r"^```$", page, re.MULTILINE))
+from acme_manager.domain.client_guides import acme_clients, example_name, find_client
 
 
 def test_a_step_says_where_it_is_made_and_a_note_follows_the_last() -> None:
@@ -24,7 +15,7 @@ def test_a_step_says_where_it_is_made_and_a_note_follows_the_last() -> None:
     assert (in_shell.where, in_file.where) == ("", "/etc/haproxy/haproxy.cfg")
     assert in_shell.text.startswith("printf %s KID >")
     assert in_file.text.endswith("crt /etc/haproxy/www.example.com.pem")
-    assert client.note.startswith("Tried with HAProxy")
+    assert client.note.startswith("Tested with HAProxy")
 
 
 def test_only_what_stands_for_a_value_is_replaced() -> None:

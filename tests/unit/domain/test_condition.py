@@ -172,7 +172,7 @@ def test_a_failing_renewal_says_what_helps_and_when_it_is_tried_again() -> None:
     said, book = condition(replace(HEALTHY, renewal=DNS), DUE), runbook()
     assert said.advice == book["dns"].advice
     account = condition(replace(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
-    assert account.advice == f"It will be retried automatically. {book['account'].for_operators}"
+    assert account.advice == f"The renewal is retried automatically. {book['account'].for_operators}"
     assert (said.cause, said.cure, said.failures, said.next_try) == ("dns", "time", 2, OVER)
 
 
@@ -231,7 +231,8 @@ def test_a_request_that_failed_is_news_for_a_while_and_one_that_was_cut_off_says
     [
         ("ca_unavailable", runbook()["ca_unavailable"].for_everybody),
         ("caa", f"{runbook()['caa'].advice} Then try again."),
-        ("internal", "Try again."),
+        ("internal", runbook()["internal"].for_everybody),
+        ("from a later release", "Try again."),
     ],
 )
 def test_nobody_is_told_that_a_request_is_tried_again_by_itself(cause: str, advice: str) -> None:

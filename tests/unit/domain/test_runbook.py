@@ -1,72 +1,105 @@
-"""Tests of acme_manager/domain/runbook.py: whatever tells of a trouble says what docs/troubles.md says."""
+"""Tests of the runbook, and of the files that are generated from it."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-import yaml
+import pytest
 from msgspec.structs import replace
 
+from acme_manager import errors
+from acme_manager.api.problem_kinds import kind_of
 from acme_manager.domain import causes
 from acme_manager.domain.report import HostUse
-from acme_manager.domain.runbook import Entry, entry_of, runbook
+from acme_manager.domain.runbook import Entry, entry_of, link_to, runbook, sections
+from acme_manager.web.manual import rendered
+from scripts.runbook import GENERATED
 
 ROOT = Path(__file__).parents[3]
-TABLE, _, LEFT = (ROOT / "docs/troubles.md").read_text().partition("## Not tried\n")
-ROWS = dict(re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", TABLE, re.MULTILINE))
+FILES_THAT_CAUSE_ALERTS = (
+    "unit/web/test_troubles.py",
+    "unit/web/test_home.py",
+    "unit/services/problems/test_host_problems.py",
+    "unit/services/problems/test_crl_expiry.py",
+    "unit/services/dane/test_tlsa_monitor.py",
+    "integration/test_troubles.py",
+    "integration/issuance/test_identity_scan.py",
+)
+UNTESTED = {
+    "two leaders": "storage lets only one leader write",
+    "chain": "it needs a CA that repairs its chain",
+    "revocation": "it resolves automatically",
+    "revoked": "it resolves automatically",
+    "messages": "it resolves automatically",
+    "overloaded": "it needs a machine without CPU time",
+    "config differs": "only Prometheus compares whole files",
+    "locked out": "nobody can open a page",
+    "login": "the tests of single sign-on cover it",
+    "login provider": "the tests of single sign-on cover it",
+    **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
+}
 
 
-def test_every_row_of_the_page_can_be_quoted() -> None:
-    assert list(ROWS) == list(runbook())
+@pytest.mark.parametrize("path", GENERATED)
+def test_generated_file_is_current(path):
+    assert (ROOT / path).read_text() == GENERATED[path](), "run scripts/manuals"
+
+
+def test_every_entry_has_its_own_anchor_on_the_rendered_page():
+    _, html = rendered("troubles")
     for key, entry in runbook().items():
-        for text in (entry.advice, entry.shown, entry.others):
+        assert html.count(f'id="{entry.anchor}"') == 1, key
+        assert link_to(key) == f"manual?page=troubles#{entry.anchor}"
+
+
+def test_keys_are_unique_and_texts_are_sentences():
+    assert len(runbook()) == sum(len(section.entries) for section in sections())
+    for key, entry in runbook().items():
+        assert "…" not in (entry.heading or entry.title), key
+        for text in (entry.advice, entry.clears, entry.user_advice):
             assert text.endswith(".") or not text, key
-        assert entry.for_everybody.lower().endswith(entry.advice.lower())
-        assert entry.for_everybody.startswith(entry.others or entry.advice)
 
 
-def test_a_row_is_found_by_any_name_in_it() -> None:
+def test_entry_is_found_with_any_name_in_its_key():
     for key, entry in runbook().items():
         assert entry_of(key.replace("…", "a b")) is entry
 
 
-def test_an_entry_has_places_for_names_and_says_until_when_it_stands() -> None:
-    one = Entry("Issuer \u2026 and \u2026 are down", "Ask them.", "Shown for an hour.", "")
-    assert one.about("le", "zero") == "Issuer le and zero are down"
-    assert (one.standing, replace(one, shown="").standing) == ("Ask them. Shown for an hour.", "Ask them.")
+def test_unknown_key_has_no_link():
+    assert link_to("from a later release") == link_to("") == ""
 
 
-def test_every_alert_is_in_a_row_and_ends_with_its_advice() -> None:
-    groups = yaml.safe_load((ROOT / "config/alerts.yml").read_text())["groups"]
-    said = {rule["alert"]: rule["annotations"]["description"] for group in groups for rule in group["rules"]}
-    rows = {name: key for key, title in ROWS.items() for name in re.findall(r"`([A-Z]\w+)`", title)}
-    assert rows.keys() == said.keys()
-    for name, key in rows.items():
-        assert said[name].endswith(f" {runbook()[key].advice}"), name
+def test_entry_fills_in_names_and_says_when_the_alert_clears():
+    entry = Entry(title="Issuer … and … are down", advice="Ask them.", clears="It clears in an hour.")
+    assert entry.about("le", "zero") == "Issuer le and zero are down"
+    assert entry.standing == "Ask them. It clears in an hour."
+    assert replace(entry, clears="").standing == "Ask them."
 
 
-def test_every_cause_of_a_failure_and_every_fault_of_a_host_has_a_row() -> None:
-    named = {name for name, _cure in (*causes._BY_PROBLEM.values(), *causes._BY_DNS.values())}
-    assert named | {use for use in HostUse if use.wrong} <= runbook().keys()
+def test_every_cause_and_every_fault_of_a_host_has_an_entry():
+    keys = {name for name, _cure in (*causes._BY_PROBLEM.values(), *causes._BY_DNS.values())}
+    keys |= {*causes._RUNBOOK_KEY_BY_PROBLEM.values(), *causes._RUNBOOK_KEY_BY_DNS_CAUSE.values()}
+    keys |= {use for use in HostUse if use.wrong}
+    assert keys <= runbook().keys()
 
 
-def test_every_row_is_tried_or_says_why_not() -> None:
-    files = ("unit/web/test_troubles.py", "integration/test_troubles.py", "unit/web/test_home.py")
-    files += ("unit/services/problems/test_host_problems.py", "unit/services/problems/test_crl_expiry.py")
-    files += ("unit/services/dane/test_tlsa_monitor.py",)
-    files += ("integration/issuance/test_identity_scan.py",)
-    tried = set(re.findall(r'"([^"\n]+)"', "".join((ROOT / "tests" / file).read_text() for file in files)))
-    tried |= {f"{one.partition(' ')[0]} …" for one in tried}
-    excused = {
-        key for keys in re.findall(r"^\| (`[^|]+) \| \w", LEFT, re.MULTILINE) for key in re.findall(r"`(.+?)`", keys)
-    }
-    assert excused <= runbook().keys()
-    assert runbook().keys() - excused <= tried
+def test_error_page_has_the_advice_for_the_specific_error():
+    kind = kind_of(errors.StorageLoginRefused("invalid role or secret ID"))
+    assert kind.slug == "storage-denied"
+    assert kind.remedy == entry_of("login refused").for_everybody
 
 
-def test_what_a_line_of_the_log_is_told_as_is_a_row() -> None:
+def test_every_entry_is_tested_or_excused():
+    code = "".join((ROOT / "tests" / file).read_text() for file in FILES_THAT_CAUSE_ALERTS)
+    tested = set(re.findall(r'"([^"\n]+)"', code))
+    tested |= {f"{key.partition(' ')[0]} …" for key in tested}
+    assert UNTESTED.keys() <= runbook().keys()
+    assert runbook().keys() - UNTESTED.keys() <= tested
+
+
+def test_every_key_in_the_code_has_an_entry():
     code = "".join(file.read_text() for file in (ROOT / "acme_manager").rglob("*.py"))
-    told = set(re.findall(r'\btold="([^"]+)"', code))
-    assert len(told) > 10
-    assert told <= runbook().keys()
+    keys = set(re.findall(r'\b(?:told=|runbook_key ?= ?)"([^"]+)"', code))
+    assert len(keys) > 10
+    assert keys <= runbook().keys()

@@ -107,8 +107,8 @@ async def test_people_hear_which_issuers_differ_once_a_change_has_had_time_to_re
         assert said == "corp: one CA on a, c, another on b; new, newer: missing on c"
         await services.dependencies.look(look)
         (trouble,) = (one for one in own_troubles(services.surroundings) if one.key == "issuers")
-        assert trouble.title == "The nodes have different issuers"
-        assert trouble.detail.startswith(f"{said}. Orders go by the leader's configuration")
+        assert trouble.title == "The nodes have different issuer configurations"
+        assert trouble.detail.startswith(f"{said}. Use the same `issuer` section")
         for node in ("a", "b", "c"):
             ring.has(node, le="1", corp="2", new="3", newer="4")
         assert await look() == {}
@@ -127,9 +127,9 @@ async def test_what_logs_say_is_a_trouble_of_all_nodes_and_worth_a_message_if_it
         memory.note(NOW, "notifier", "error", "message not sent", "", known=False, row="messages")
         found = troubles(world.services.surroundings, {}, all=True, admin=True)
         titles = {one.title: one.until for one in found if one.key.startswith("log")}
-        assert titles.pop("Messages about problems don't arrive") == NOW + timedelta(days=1)
-        lasting = "The log of a, b says: not removed"
-        assert titles == {lasting: None, "The log of a says: request failed unexpectedly": NOW + timedelta(days=1)}
+        assert titles.pop("Notifications can't be delivered") == NOW + timedelta(days=1)
+        lasting = "Log message on a, b: not removed"
+        assert titles == {lasting: None, "Log message on a: request failed unexpectedly": NOW + timedelta(days=1)}
         others = troubles(world.services.surroundings, {}, all=True, admin=False)
         assert not [one for one in others if one.key.startswith("log")]
         messages = world.services.alerts.of(await world.services.alerts.look(), None).values()

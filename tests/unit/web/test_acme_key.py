@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.domain.installation import acme_clients
+from acme_manager.domain.client_guides import acme_clients
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed

@@ -99,7 +99,7 @@ async def test_without_a_majority_the_page_says_what_that_means_and_offers_nothi
         assert "The cluster is read-only at the moment 1 of 3 voters in reach." in page.said
         assert not [one for one in page.root.all("a") if one["href"].startswith("cluster-forget")]
         assert "No contact with node-2" in home.text
-        assert "forget it on the Cluster page once there is a leader" in home.text
+        assert "remove it on the Cluster page (this needs a leader)" in home.text
 
 
 async def test_what_embedded_storage_says_of_a_dead_node_is_no_second_problem() -> None:
@@ -109,7 +109,7 @@ async def test_what_embedded_storage_says_of_a_dead_node_is_no_second_problem() 
         return {CLUSTER: risk(servers, 0)}
 
     async with open_api(replaced={"cluster": Three()}) as api:
-        for host, more in (("10.0.0.2", []), ("10.0.0.3", ["The cluster of this node's storage needs attention"])):
+        for host, more in (("10.0.0.2", []), ("10.0.0.3", ["Embedded storage on this node needs attention (cluster)"])):
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
             await api.services.dependencies.look(look)
             found = troubles(api.services.surroundings, {}, all=True, admin=True)

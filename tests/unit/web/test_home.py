@@ -255,7 +255,7 @@ async def test_what_is_wrong_with_the_node_is_said_in_plain_words() -> None:
             "The new config.yml can't be applied",
         } <= set(titles)
         found = wrong(await (await owner(api)).get())["Issuer test is unavailable"].text
-        assert "ask the operator" in found
+        assert "contact your administrator" in found
         assert "ca_dir_url" not in found
         await api.services.dependencies.look(lacking)
         found = wrong(await (await administrator(api)).get())
@@ -281,7 +281,7 @@ async def test_a_certificate_that_the_server_itself_lacks_is_one_problem_with_it
         admin = await administrator(api)
         assert list(wrong(await admin.get())) == ["Request failed acme.example.com"]
         await api.services.dependencies.look(unordered)  # which only the leader knows
-        assert list(wrong(await admin.get())) == ["There is no certificate for acme.example.com"]
+        assert list(wrong(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
 
 
 async def test_another_storage_is_said_of_this_node_and_of_others_and_so_is_a_restored_one() -> None:
@@ -384,5 +384,5 @@ async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
     async with open_api() as api:
         api.world.findings.note("test", None, from_before=2, new_ca_since=NOW)
         page = await (await administrator(api)).get()
-        assert "2 certificates of issuer test came from the CA that it used before" in page.text
-        assert "If that was a test CA, replace them" in page.text
+        assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
+        assert "If the previous CA was a staging or test CA, replace" in page.text

@@ -13,6 +13,6 @@ FOR_PROGRAMS = re.compile(
 
 def test_people_are_told_nothing_of_requests_headers_and_members() -> None:
     for kind in ALL_KINDS:
-        remedy, _, _ = kind.remedy.partition("For the operator")
+        remedy, _, _ = kind.remedy.partition("For administrators")
         assert kind.title
         assert not FOR_PROGRAMS.search(kind.title + remedy), kind.slug

@@ -18,11 +18,13 @@ import pytest
 from acme_manager import errors
 from acme_manager.domain.disclosure import Disclosure, key_of
 from acme_manager.domain.report import Installed, Report, Served
-from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.runbook import entry_of, link_to
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope, expiry_text
 from acme_manager.errors import Problem
+from acme_manager.issuance.documents import CaBroken
 from acme_manager.services.backup.backup import BackupNote
+from acme_manager.services.problems.troubles import troubles
 from acme_manager.services.readiness import Findings
 from acme_manager.services.renewal.ari import MovedWindows, moved_windows
 from acme_manager.services.watches import encryption, strangers
@@ -74,13 +76,70 @@ async def test_every_cause_of_a_failed_request_is_told_with_what_helps_until_the
                 explained = await api.client.get((await answer.get_json())["type"])
                 (told,) = (await admin.json()).json["wrong"]
                 assert told["condition"]["cause"] == cause
-                assert told["condition"]["advice"].startswith(known.others or known.advice)
+                assert told["condition"]["advice"].startswith(known.user_advice or known.advice)
                 if cause in {"hook", "response", "storage", "ca_unavailable", "private_ca"}:
                     assert known.for_everybody in await explained.get_data(as_text=True)
                 broken.clear()  # somebody has done that
                 answer = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
                 assert answer.status_code == 201
                 assert (await admin.json()).json["wrong"] == []
+
+
+SPECIFIC_CAUSES = {
+    "CA stalled": ("ca_unavailable", errors.OrderStalled("the CA is still validating the names")),
+    "CA error": ("ca_unavailable", CaBroken("the CA answered 500")),
+    "order failed": ("rejected", errors.OrderLost("the order is gone")),
+    "private CA refused": ("rejected", errors.PrivateCaRefused("common name not allowed by this role")),
+    "login refused": ("storage", errors.StorageLoginRefused("invalid role or secret ID")),
+    "rights": ("storage", errors.StorageDenied("permission denied")),
+    "dnssec": ("dns", errors.IssuanceFailed("refused", Problem(f"{ACME}dnssec", "bogus"))),
+    "DNS provider unavailable": ("dns", errors.DnsFailed("status 503", cause="unavailable")),
+    "internal": ("internal", errors.AcmeManagerError("unexpected")),
+}
+
+
+async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
+    raised = []
+
+    async def before(_step):
+        raise raised[-1]
+
+    async with open_api(before=before) as api:
+        admin, headers = await administrator(api), api.token()
+        for key, (cause, error) in SPECIFIC_CAUSES.items():
+            with case(key):
+                raised.append(error)
+                await api.client.post(
+                    "/api/v1/certificate", json={"issuer": "test", "domain": "a.example"}, headers=headers
+                )
+                (group,) = (await admin.json()).json["wrong"]
+                assert group["condition"]["cause"] == cause
+                assert entry_of(key).advice in group["condition"]["advice"]
+                assert (await admin.get()).root.one("a", href=link_to(key)).text == "Troubleshooting"
+
+
+async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
+    async with open_api() as api:
+        desk, settings, findings = Desk(api, await administrator(api)), api.services.settings, api.world.findings
+        issuers = {
+            **settings.issuers,
+            "bare": attrs.evolve(settings.issuers["bare"], type="vault-pki", restricted=True),
+        }
+        settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+        for key, issuer, error in (
+            ("ca_unavailable", "test", errors.DirectoryUnavailable("no answer")),
+            ("issuer account", "test", errors.AccountRefused("the account is deactivated")),
+            ("private CA unavailable", "bare", errors.DirectoryUnavailable("Vault is sealed")),
+            ("private_ca", "bare", errors.AccountRefused("storage denies read on pki/issuer")),
+        ):
+            findings.note(issuer, error)
+            (for_owner,) = troubles(api.services.surroundings, {}, all=False, admin=False)
+            assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {entry_of(key).user_advice}"
+            async with desk.told(key, issuer):
+                findings.note(issuer, None)
+        findings.note("test", None, own_end=NOW)
+        async with desk.told("CA expiry", "test"):
+            findings.note("test", None)
 
 
 async def test_a_key_that_others_know_and_a_late_client_are_told_until_there_is_another_certificate() -> None:
@@ -123,6 +182,7 @@ class Desk:
         (home,) = (await self.admin.json()).json["troubles"]
         assert home["title"] == known.about(*names)
         assert home["detail"].endswith(known.standing)
+        assert (await self.admin.get()).root.all("a", href=link_to(trouble))
         yield
         assert (await self.admin.json()).json["troubles"] == []
 
@@ -183,6 +243,7 @@ async def test_every_trouble_of_the_cluster_is_told_with_what_helps_until_it_is_
         desk = Desk(api, await administrator(api))
         for known, why in (
             ("cluster", errors.NotLeader("nobody leads")),
+            ("cluster without storage", errors.StorageUnavailable("Vault is sealed")),
             ("quorum", errors.NoQuorum("1 of 3 voters in reach")),
             ("joining", errors.RingNotReady("it has found nobody yet")),
         ):

@@ -138,15 +138,15 @@ async def test_without_a_leader_one_node_tells_and_the_next_leader_says_that_it_
         now.world.cluster.leading = False
         one, other = teller(now.world), teller(now.world)
         assert await now.after(one) == await now.after(other) == []
-        assert await now.after(one, minutes=15) == ["A majority of the nodes is unreachable"]
+        assert await now.after(one, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, minutes=1) == []
         now.world.cluster.leading = True
         assert await now.after(other, minutes=1) == []
-        assert await now.after(other, minutes=15) == ["Solved: A majority of the nodes is unreachable"]
+        assert await now.after(other, minutes=15) == ["Solved: Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, hours=1) == await now.after(one) == await now.after(one, minutes=15) == []
         now.world.cluster.leading = False
         assert await now.after(one) == await now.after(other) == []
-        assert await now.after(other, minutes=15) == ["A majority of the nodes is unreachable"]
+        assert await now.after(other, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(one, minutes=1) == []
 
 

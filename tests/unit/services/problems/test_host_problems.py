@@ -48,7 +48,7 @@ async def test_a_host_with_three_old_certificates_is_one_problem_and_so_are_host
     assert [one.use for one in found[-1].certificates] == [HostUse.GONE, HostUse.CURRENT]
     lb, db, web = host_troubles(found)
     assert (lb.title, lb.key, lb.page) == ("lb-1 serves 3 old certificates", "host alice/lb-1", "hosts?q=lb-1")
-    assert lb.detail.startswith("a.example, b.example, c.example. Reload the service that uses it")
+    assert lb.detail.startswith("a.example, b.example, c.example. Reload the service that uses the certificate")
     assert db.title == "db-1 does not serve a certificate"
     assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
     assert {one.tone for one in (lb, db, web)} == {Tone.WARN}
@@ -59,7 +59,7 @@ async def test_what_an_agent_leaves_to_people_is_told_by_the_server_until_it_is_
     for undone in (("a.example: the configuration lists no certificates",), ()):
         shelf.reports.take("alice", Report(host="web-1", certificates=(has("a.example"),), undone=undone))
         found = host_troubles(await hosts(shelf).wrong(EVERYTHING))
-        assert [one.title for one in found] == ["The agent on web-1 leaves something to you"] * len(undone)
+        assert [one.title for one in found] == ["The agent on web-1 needs manual action"] * len(undone)
         assert all(one.detail.startswith("a.example: the configuration lists no") for one in found)
 
 
@@ -98,7 +98,7 @@ async def test_a_delivery_that_has_failed_is_a_problem_at_once_and_one_that_nobo
         said = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
     assert [one.use for one in fw.certificates] == [HostUse.REFUSED, HostUse.UNSEEN]
     failed, blind = host_troubles([fw])
-    assert "Reported: the import was refused. Correct what" in failed.detail
+    assert "Reported: the import was refused. Fix the deployment error" in failed.detail
     assert (said.tone, said.advice in failed.detail) == (Tone.WARN, True)
     assert blind.title == entry_of("unseen").about("fw")
     behind = {one.domain: shelf.reports.is_behind(one) for one in CERTIFICATES}  # bulk actions wait a day for these
@@ -148,8 +148,8 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: Shelf) -> N
     ("installed", "served", "advice"),
     [
         ("", Served(serial="1"), "Reload the service"),
-        ("before", Served(serial="1"), "The agent there has not installed"),  # it may also serve an even older one
-        ("", Served(why="connection refused"), "See if its service runs, and may read its key (`owner`)"),
+        ("before", Served(serial="1"), "The agent has not installed"),  # it may also serve an even older one
+        ("", Served(why="connection refused"), "Check that the service is running and can read the private key"),
     ],
 )
 async def test_the_page_of_a_certificate_gives_the_same_advice(

@@ -62,7 +62,7 @@ async def test_a_ca_that_moves_500_windows_causes_one_message_within_15_minutes(
         with world.services.catalogue.following(), world.services.reports.following():
             async with background(renewing.run, partial(tell, renewing, told)):
                 await trio.sleep(15 * 60)
-                assert [one.title for one in told] == ["test wants many replaced soon"]
+                assert [one.title for one in told] == ["Issuer test asks for early renewal of many certificates"]
                 trouble = world.services.alerts.of(await world.services.alerts.look(), None)["windows of test"]
                 assert (trouble.link, trouble.page) == (
                     "Replace now",

@@ -1,0 +1,144 @@
+"""Generates the troubleshooting page, the Prometheus alert rules and the page about ACME clients.
+
+`python -m scripts.runbook` writes them. The sources are runbook.toml and client_guides.toml in acme_manager/domain, and
+alert_rules.toml and introductions/ in this directory.
+"""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from acme_manager.domain.client_guides import ClientGuide, acme_clients
+from acme_manager.domain.runbook import Entry, runbook, sections
+from scripts.manual import ROOT
+
+_COMMENT_COLUMNS = 120
+_INSTALLED_PAGE = "file:///usr/share/acme-manager-server/docs/troubles.md"
+_PAGE_URL = (
+    '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles'
+    "{{ else }}" + _INSTALLED_PAGE + "{{ end }}"
+)
+"""A Prometheus template for the page's URL. `instance` won't do: many alerts lack it, or name a node that is down."""
+
+
+class AlertRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A Prometheus alerting rule. `runbook` is the key of the entry that has the advice."""
+
+    alert: str
+    comment: str = ""
+    expr: str
+    duration: str = msgspec.field(name="for")
+    severity: Literal["warning", "critical"]
+    summary: str
+    description: str
+    runbook: str
+
+
+class RuleGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A Prometheus rule group."""
+
+    name: str
+    rules: Sequence[AlertRule]
+
+
+def rule_groups() -> Sequence[RuleGroup]:
+    """Return the groups in alert_rules.toml."""
+    content = Path(__file__).with_name("alert_rules.toml").read_bytes()
+    return msgspec.toml.decode(content, type=dict[str, list[RuleGroup]])["groups"]
+
+
+def _introduction(name: str) -> str:
+    return (Path(__file__).with_name("introductions") / name).read_text(encoding="utf-8").rstrip()
+
+
+def alert_rules() -> str:
+    """Return the text of config/alerts.yml."""
+    groups = []
+    for group in rule_groups():
+        rules = "\n".join(textwrap.indent(_rule_yaml(rule), " " * 6) for rule in group.rules)
+        groups.append(f"  - name: {group.name}\n    interval: 30s\n    rules:\n{rules}")
+    return _introduction("alerts.yml") + "\ngroups:\n" + "\n".join(groups)
+
+
+def _rule_yaml(rule: AlertRule) -> str:
+    entry = runbook()[rule.runbook]
+    description = f"{rule.description} {entry.advice}"
+    lines = [
+        *(f"# {line}" for line in textwrap.wrap(rule.comment, _COMMENT_COLUMNS)),
+        f"- alert: {rule.alert}",
+        "  expr: |",
+        textwrap.indent(rule.expr.rstrip(), " " * 4),
+        f"  for: {rule.duration}",
+        "  labels:",
+        f"    severity: {rule.severity}",
+        "  annotations:",
+        f"    summary: {json.dumps(rule.summary)}",  # a JSON string is a YAML string
+        f"    description: {json.dumps(description)}",
+        f"    runbook_url: '{_PAGE_URL}#{entry.anchor}'",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def troubleshooting_page() -> str:
+    """Return the text of docs/troubles.md."""
+    rules = [rule for group in rule_groups() for rule in group.rules]
+    paragraphs = [_introduction("troubles.md")]
+    for section in sections():
+        paragraphs.append(f"## {section.title}")
+        for key, entry in section.entries.items():
+            alerts = [rule.alert for rule in rules if rule.runbook == key]
+            paragraphs += _entry_paragraphs(key, entry, alerts)
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def _entry_paragraphs(key: str, entry: Entry, alerts: Sequence[str]) -> Iterator[str]:
+    yield f"### {entry.heading or entry.title}"
+    yield entry.standing
+    facts = []
+    if entry.user_advice:
+        facts.append(f"If you are not an administrator: {entry.user_advice}")
+    if entry.heading:
+        facts.append(f'Shown as: "{entry.title}"')
+    if alerts:
+        facts.append("Prometheus alerts: " + ", ".join(f"`{alert}`" for alert in alerts))
+    facts.append(f"Key: `{key}`")
+    if entry.see:
+        facts.append(f"See also: {entry.see}")
+    yield "\n".join(f"- {fact}" for fact in facts)
+
+
+def acme_clients_page() -> str:
+    """Return the text of docs/acme-clients.md."""
+    paragraphs = [_introduction("acme-clients.md")]
+    for guide in acme_clients():
+        paragraphs += _guide_paragraphs(guide)
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def _guide_paragraphs(guide: ClientGuide) -> Iterator[str]:
+    yield f"## {guide.name}"
+    for step in guide.steps:
+        is_file_name = "/" in step.where or "." in step.where
+        if step.where:
+            yield f"`{step.where}`:" if is_file_name else f"{step.where}:"
+        yield f"```\n{step.text}\n```"
+    if guide.note:
+        yield guide.note
+
+
+GENERATED: Mapping[str, Callable[[], str]] = {
+    "config/alerts.yml": alert_rules,
+    "docs/acme-clients.md": acme_clients_page,
+    "docs/troubles.md": troubleshooting_page,
+}
+"""The function that returns each file's text, by the file's path."""
+
+if __name__ == "__main__":
+    for path, generate in GENERATED.items():
+        (ROOT / path).write_text(generate(), encoding="utf-8")
