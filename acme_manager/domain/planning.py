@@ -264,7 +264,9 @@ def life_of(certificate: Certificate) -> Life | None:
     """Return the lifetime according to the record; None if it has no readable and plausible expiry date."""
     try:
         end = parse_time(certificate.expires)
-        start = end - (min(certificate.days, MAX_LIFETIME_DAYS) * _DAY or _USUAL_LIFE)
+        # An issuer may have shortened an absurd request. Without an issue date, nothing else tells the lifetime.
+        days = min(certificate.days, MAX_LIFETIME_DAYS) if certificate.issued_at else certificate.days
+        start = end - (days * _DAY or _USUAL_LIFE)
         changed = from_milliseconds(certificate.updated_at) if certificate.updated_at else start
         issued = from_milliseconds(certificate.issued_at) if certificate.issued_at else min(start, changed)
     except (ValueError, OverflowError, OSError):  # raised for years that datetime does not support
