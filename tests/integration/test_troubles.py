@@ -248,10 +248,8 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
             (host,) = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
             assert "has no effect: commands only run with" in await says(entry_of("undone").about(host["name"]))
             status = await agent.run("status")
-            assert (status.returncode, "commands only run with" in " ".join(status.stdout.decode().split())) == (
-                4,
-                True,
-            )
+            assert status.returncode == 0, "as the run"
+            assert re.search(r"(?m)^warning: .* commands only run with", status.stderr.decode())
             agent.configure(wanted, cmd_enabled=True)
             assert (await agent.run("-client.once")).returncode == 0
             await says("")
