@@ -43,7 +43,7 @@ _AUTHORITY = re.compile(
     re.DOTALL,
 )
 _END = "-----END CERTIFICATE-----\n"
-REVOKED = re.compile(r"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----\n?", re.DOTALL)
+REVOKED = re.compile(r"-----BEGIN X509 CRL-----[^-]*+-----END X509 CRL-----\n?")
 
 
 def authorities(bundle: str) -> list[str]:

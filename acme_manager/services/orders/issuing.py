@@ -303,7 +303,8 @@ class Issuing:
                 chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=private_ca
             )
         except CertificateRejected as rejection:
-            await self.open_orders.forget(record)
+            with trio.move_on_after(_FORGET_SECONDS, shield=True):
+                await self.open_orders.forget(record)
             self.spool.remove(record.certificate.id)
             raise rejection.of_issuer(issuer) from rejection
 
