@@ -43,9 +43,10 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
     """Return the pages that the viewer may open, in groups with a heading each."""
     system = [MenuEntry("cluster", "Cluster", "nodes ring leader members vault workers backup")]
     if viewer.oversees:
-        system.append(MenuEntry("operations", "Bulk actions", "operations replace renew revoke many"))
-        system.append(MenuEntry("notifications", "Notifications", "messages mail alerts"))
-        system.append(MenuEntry("readiness", "Readiness", "report auditors proof print cyclonedx algorithms 47 days"))
+        system.append(MenuEntry("operations", "Bulk operations", "actions replace renew revoke many"))
+        system.append(MenuEntry("notifications", "Notifications", "messages email alerts channels slack webhook"))
+        report_words = "readiness auditors evidence print cyclonedx algorithms 47 days"
+        system.append(MenuEntry("readiness", "Compliance report", report_words))
     if viewer.oversees or viewer.leads:
         system.append(MenuEntry("teams", "Teams", "owners groups limits quota protected names"))
     if viewer.may(Scope.READ) and services().approvals.is_in_use():
@@ -53,27 +54,27 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
     if viewer.sees_all or viewer.leads:
         system.append(MenuEntry("tokens", "Tokens", "api access keys"))
     if viewer.oversees and services().settings.config.acme_server.approval:
-        system.append(MenuEntry("acme-clients", "ACME clients", "approve refuse waiting accounts"))
+        system.append(MenuEntry("acme-clients", "ACME clients", "approve deny pending accounts"))
     if not viewer.public:
         system.append(MenuEntry("audit", "Audit log", "history changes who did what logins"))
-    words = "unknown certificates findings scan nmap take over import"
-    found = [] if viewer.public else [MenuEntry("findings", "Found elsewhere", words)]
+    words = "discovered unmanaged unknown certificates findings found elsewhere scan nmap import"
+    found = [] if viewer.public else [MenuEntry("findings", "Discovery", words)]
     return (
         (
             "",
             (
-                MenuEntry("./", "Home", "problems overview"),
+                MenuEntry("./", "Overview", "home dashboard alerts problems"),
                 MenuEntry("certificates", "Certificates"),
                 *found,
                 MenuEntry("hosts", "Hosts", "agents servers machines"),
-                MenuEntry("inventory", "Inventory", "weak keys figures"),
+                MenuEntry("inventory", "Insights", "inventory statistics weak keys"),
             ),
         ),
         (
             "Issuance",
             (
-                MenuEntry("issuers", "Issuers", "cas accounts"),
-                MenuEntry("dns", "DNS and plugins", "providers credentials zones"),
+                MenuEntry("issuers", "Issuers", "cas accounts private ca"),
+                MenuEntry("dns", "DNS providers", "plugins credentials zones"),
                 MenuEntry("ratelimits", "Rate limits"),
             ),
         ),

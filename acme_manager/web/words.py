@@ -28,35 +28,35 @@ _NAME = re.compile(r"\S*[.:/]\S")  # or an address, at the beginning
 CONDITIONS: Mapping[Code, tuple[Tone, str]] = {
     Code.EXPIRED: (Tone.BAD, "Expired"),
     Code.REVOKED: (Tone.BAD, "Revoked"),
-    Code.FAILING: (Tone.BAD, "Failing"),
-    Code.LATE: (Tone.BAD, "Overdue"),
-    Code.KEY_DISCLOSED: (Tone.BAD, "Key disclosed"),
-    Code.NO_ISSUER: (Tone.WARN, "No issuer"),
-    Code.NOT_SERVED: (Tone.WARN, "Not served"),
-    Code.OLD_SERVED: (Tone.WARN, "Old one served"),
-    Code.NOT_INSTALLED: (Tone.WARN, "Old one served"),
+    Code.FAILING: (Tone.BAD, "Renewal failed"),
+    Code.LATE: (Tone.BAD, "Renewal overdue"),
+    Code.KEY_DISCLOSED: (Tone.BAD, "Key exposed"),
+    Code.NO_ISSUER: (Tone.WARN, "Issuer missing"),
+    Code.NOT_SERVED: (Tone.WARN, "Not deployed"),
+    Code.OLD_SERVED: (Tone.WARN, "Outdated on host"),
+    Code.NOT_INSTALLED: (Tone.WARN, "Outdated on host"),
     Code.REQUEST_FAILED: (Tone.WARN, "Request failed"),
-    Code.REMOVED: (Tone.WARN, "Removed"),
-    Code.HELD: (Tone.WARN, "On hold"),
+    Code.REMOVED: (Tone.WARN, "Removed from storage"),
+    Code.HELD: (Tone.WARN, "Renewal on hold"),
     Code.UNKNOWN: (Tone.WARN, "Unknown expiry"),
-    Code.WAITING: (Tone.BUSY, "Waiting"),
-    Code.DUE: (Tone.BUSY, "Due"),
+    Code.WAITING: (Tone.BUSY, "Renewal waiting"),
+    Code.DUE: (Tone.BUSY, "Renewal due"),
     Code.RENEWING: (Tone.BUSY, "In progress"),
-    Code.ARRIVING: (Tone.BUSY, "On its way"),
+    Code.ARRIVING: (Tone.BUSY, "Deploying"),
     Code.ISSUED: (Tone.QUIET, "Issued"),
     Code.UNSEEN: (Tone.QUIET, "Not verified"),
-    Code.FINE: (Tone.GOOD, "Served"),
+    Code.FINE: (Tone.GOOD, "Deployed"),
 }
 """The label of each condition, and its tone where many certificates are counted together."""
 
 USES: Mapping[HostUse, str] = {
-    **dict.fromkeys((HostUse.REFUSED, HostUse.OLD_SERVED, HostUse.NOT_INSTALLED), "Old one served"),
-    HostUse.NOT_SERVED: "Not served",
-    HostUse.DELETED: "Deleted, but served",
+    **dict.fromkeys((HostUse.REFUSED, HostUse.OLD_SERVED, HostUse.NOT_INSTALLED), "Outdated on host"),
+    HostUse.NOT_SERVED: "Not deployed",
+    HostUse.DELETED: "Deleted, still in use",
     **dict.fromkeys((HostUse.UNSEEN, HostUse.INSTALLED), "Not verified"),
-    HostUse.ARRIVING: "On its way",
+    HostUse.ARRIVING: "Deploying",
     HostUse.GONE: "Deleted",
-    HostUse.CURRENT: "Served",
+    HostUse.CURRENT: "Deployed",
 }
 """The label of what a host does with a certificate: that of the certificate, if all hosts do the same."""
 
@@ -70,35 +70,35 @@ STATES: Mapping[OperationState, tuple[Tone, str]] = {
 KINDS: Mapping[OperationKind, tuple[str, str]] = {
     OperationKind.REPLACE: (
         "Replace",
-        "Issue new certificates with new keys, and revoke the old ones if you choose to. For compromised or weak keys,"
-        " or when a CA is about to revoke.",
+        "Issue new certificates with new keys, and optionally revoke the old certificates. Use this for compromised or"
+        " weak keys, or when a CA is about to revoke your certificates.",
     ),
     OperationKind.RENEW: (
         "Renew",
-        "Renew now, exactly as an automatic renewal would: hosts that bring their own key keep it. For example after"
-        " the settings of an issuer have changed.",
+        "Renew the certificates now, in the same way as an automatic renewal. Hosts that generate their own key keep"
+        " that key. Use this, for example, after changing the settings of an issuer.",
     ),
     OperationKind.MOVE: (
         "Move",
-        "Renew at another CA, now and from then on. Addresses keep the old issuer's name, so agents and links notice"
-        " nothing. For a CA that you want to leave: distrust, price, an outage.",
+        "Reissue the certificates from another CA, which also handles all later renewals. API paths keep the old"
+        " issuer's name, so agents need no change. Use this to migrate away from a CA.",
     ),
     OperationKind.REVOKE: (
         "Revoke",
-        "Revoke and delete certificates without replacing them. Services that still use them will break. For names"
-        " that are no longer in use.",
+        "Revoke and delete certificates without replacing them. Services that still use them will break. Use this"
+        " for domains that are no longer in use.",
     ),
 }
 """The label of each kind, and when to choose it."""
 
 REASONS: Mapping[Reason, tuple[str, str]] = {
-    Reason.unspecified: ("Unspecified", "None of the reasons below."),
+    Reason.unspecified: ("Unspecified", "None of the other reasons applies."),
     Reason.keyCompromise: (
         "Key compromise",
-        "Somebody else has the private key, or may have it. Public CAs will not issue for this key again.",
+        "The private key has leaked, or may have leaked. Public CAs will not issue certificates for this key again.",
     ),
-    Reason.superseded: ("Superseded", "Another certificate has taken its place."),
-    Reason.cessationOfOperation: ("No longer in use", "The service has ended, or the name is no longer yours."),
+    Reason.superseded: ("Superseded", "The certificate has been replaced by another certificate."),
+    Reason.cessationOfOperation: ("No longer in use", "The service was shut down, or you no longer own the domain."),
     Reason.affiliationChanged: ("Affiliation changed", "The organisation named in the certificate has changed."),
 }
 """The reasons for subscribers (RFC 5280 section 5.3.1): label, and when to use it. Other codes are for CAs."""

@@ -229,7 +229,7 @@ async def test_hosts_say_what_they_have_and_callers_what_they_fetched() -> None:
         text = (await admin.get("certificate?owner=alice&name=web")).id("hosts").text
         for words in (
             "web-1",
-            "Old one served",
+            "Outdated on host",
             "shows another one",
             "it answered 421",
             "agent 9.9",
@@ -252,8 +252,8 @@ async def test_another_certificate_of_an_acme_client_is_not_called_outdated() ->
         theirs = Installed(name="web", fingerprint="another", serial="a1", check="web-1:443", served=served)
         api.services.reports.take("alice", Report(host="web-1", certificates=(theirs,)))
         text = (await (await administrator(api)).get("certificate?owner=alice&name=web")).id("hosts").text
-        assert "Served" in text
-        assert not any(words in text for words in ("Old one served", "shows another one"))
+        assert "Deployed" in text
+        assert not any(words in text for words in ("Outdated on host", "shows another one"))
 
 
 async def test_buttons_are_those_that_somebody_may_use() -> None:

@@ -159,8 +159,8 @@ async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> 
         api.services.reports.take("alice", Report(host="web2", certificates=(old,)))
         alice = await owner(api)
         page = await alice.get(f"certificate-revoke?{OF_EXAMPLE}")
-        assert "web1 Served" in page.id("hosts").text
-        assert "web2 On its way" in page.id("hosts").text
+        assert "web1 Deployed" in page.id("hosts").text
+        assert "web2 Deploying" in page.id("hosts").text
         form = page.form("certificate-revoke")
         wrong = await alice.submit(form, confirm="example.com")
         assert (wrong.status, wrong.wrong()) == (400, {"reason": "choose a reason"})

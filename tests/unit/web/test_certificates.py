@@ -61,8 +61,8 @@ async def test_the_counts_lead_to_what_they_count_and_keep_the_other_filters() -
         admin = await administrator(api)
         page = await admin.get("certificates?q=example")
         shown = {one.text: one["href"] for one in page.root.all("a", class_="quick-filter")}
-        assert titles(await admin.get(shown["No issuer 1"])) == ["c.example"]
-        assert "q=example" in shown["No issuer 1"]
+        assert titles(await admin.get(shown["Issuer missing 1"])) == ["c.example"]
+        assert "q=example" in shown["Issuer missing 1"]
         assert "All 4" in shown
 
 

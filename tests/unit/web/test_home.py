@@ -79,7 +79,7 @@ async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
             assert tone in page.id("summary")["class"]
         assert "3 certificates, seen within the last day, next renewal in" in page.id("summary").text
         assert not page.id("wrong").all("li")
-        assert page.id("upcoming").one("img")["alt"].endswith("from the first to expire to the last: 3 served")
+        assert page.id("upcoming").one("img")["alt"].endswith("from the first to expire to the last: 3 deployed")
         assert page.id("upcoming").one("svg", class_="histogram")["aria-label"].startswith("Planned renewals in the")
         assert "1 node, led by alone, storage available" in page.id("cluster").text
         assert "23 Dec" in page.id("upcoming").text
@@ -205,7 +205,7 @@ async def test_a_zone_is_one_problem_and_all_of_it_is_retried_at_once() -> None:
         page = await admin.get()
         ((title, found),) = wrong(page).items()
         assert title == "Zone nowhere.example: 4 certificates"
-        assert "1 expired 2 failing 1 request failed" in found.text
+        assert "1 expired 2 renewal failed 1 request failed" in found.text
         assert "Retry all 4" in found.text
         page = await admin.follow(await admin.submit(page.form("certificates-retry")))
         assert not any(one.failures for _, one in state.renewals.items())

@@ -36,7 +36,9 @@ async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_tha
         admin = await administrator(api)
         found = rows(await admin.get("hosts"))
         assert list(found) == ["lb-1", "calm", "mail"]
-        assert "b.example Old one served 1 more a.example Not verified Reload the service that uses it" in found["lb-1"]
+        assert (
+            "b.example Outdated on host 1 more a.example Not verified Reload the service that uses it" in found["lb-1"]
+        )
         assert "2 certificates" in found["calm"]
         for q, names in (
             ("bob", ["mail"]),
@@ -62,8 +64,8 @@ async def test_a_host_with_old_certificates_says_until_when_they_are_valid_and_w
             report(api, "alice", f"host-of-{name}", has(name, fingerprint="before", served=old))
         page = await (await administrator(api)).get("hosts")
         found = rows(page)
-        assert "Old one served which has expired" in found["host-of-a.example"]
-        assert "Old one served valid until 3 Dec 2026" in found["host-of-b.example"]
+        assert "Expired on host expired on" in found["host-of-a.example"]
+        assert "Outdated on host valid until 3 Dec 2026" in found["host-of-b.example"]
         assert {one["data-copy"] for one in page.root.all("button", class_="copy")} == {
             "systemctl status acme-manager-client"
         }
