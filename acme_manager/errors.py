@@ -62,7 +62,7 @@ class Conflict(AcmeManagerError):
 class CertificateExists(Conflict):
     """A certificate with that identity is already stored. `hidden` is for callers who can't see it."""
 
-    HIDDEN = "another certificate, which you can't see, has this place: give yours a 'name' of its own"
+    HIDDEN = "a certificate that you may not see already has this issuer and domain, or this name: set a unique 'name'"
 
     def __init__(self, key: str, *, hidden: bool = False) -> None:
         super().__init__(self.HIDDEN if hidden else "certificate already exists")
@@ -73,7 +73,7 @@ class StaleVersion(Conflict):
     """Storage has a different version from the one that the writer read (check-and-set)."""
 
     def __init__(self, key: str, expected: int) -> None:
-        super().__init__(f"'{key}' was changed by somebody else since version {expected} was read")
+        super().__init__(f"'{key}' was changed by another request after version {expected} was read; try again")
 
 
 class ChangedField(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,7 +92,8 @@ class Outdated(Conflict):
 
     def __init__(self, version: str, changes: Sequence[ChangedField] = ()) -> None:
         fields = ", ".join(one.field for one in changes)
-        super().__init__("it has been changed since you read it" + (f"; what differs now: {fields}" if fields else ""))
+        differences = f" (fields that differ: {fields})" if fields else ""
+        super().__init__(f"the record has been changed since you read it{differences}; reload it, then edit it again")
         self.version, self.changes = version, tuple(changes)
 
 
@@ -138,7 +139,7 @@ COMMAND_LINE = "command line"
 FILE = "config.yml"
 """The source of those that are in its file, whatever its name is."""
 
-IN_FILE = f"in {FILE} on all nodes, which read it again within 30 s"
+IN_FILE = f"in {FILE} on all nodes (changes apply within 30 s)"
 """Where an operator corrects something, and when that counts."""
 
 _JOURNAL = ": `journalctl -u {} -p warning`" if "JOURNAL_STREAM" in os.environ else ""  # not in containers, or by hand
@@ -152,9 +153,10 @@ class NeedsTls(Rejected):
 
     def __init__(self) -> None:
         super().__init__(
-            "this port speaks https: use https:// in the address, also in the settings of a proxy in front of it. An "
-            "agent has it in ACME_MANAGER_URL (/etc/default/acme-manager-client). Unless a CA vouches for the server, "
-            "add its key to FLAGS there: -client.tls-pinned-key=…, with tls_key from its log. Then restart the agent"
+            "this port requires HTTPS: use https:// in the URL, also in the settings of any reverse proxy. For an "
+            "agent, change ACME_MANAGER_URL in /etc/default/acme-manager-client. If the host does not trust the "
+            "server's certificate, add -client.tls-pinned-key=… to FLAGS in that file, with the value of tls_key from "
+            "the server's log. Then restart the agent"
         )
 
 
@@ -222,14 +224,14 @@ class AdministratorsOnly(Denied):
     """An owner requested something that only administrators may see."""
 
     def __init__(self) -> None:
-        super().__init__("only administrators may see this")
+        super().__init__("only administrators may see this; log in as an administrator, or use an admin API key")
 
 
 class ReadOnly(Denied):
     """An administrator who may only look wanted to change something."""
 
     def __init__(self) -> None:
-        super().__init__("you may look at everything here, but not change anything, nor get a secret")
+        super().__init__("your role is read-only: you can't make changes or read secrets")
 
 
 class FormRefused(Denied):
@@ -239,8 +241,8 @@ class FormRefused(Denied):
 class FormOutdated(FormRefused):
     """A form that lacks the token of the session in which it was sent."""
 
-    def __init__(self, why: str = "it is older than your login, or not from this site") -> None:
-        super().__init__(f"the form lacks your session's token: {why}")
+    def __init__(self, why: str = "the form was opened before you logged in, or on another site") -> None:
+        super().__init__(f"the form's CSRF token is missing or invalid: {why}")
 
 
 class NameNotAllowed(Denied):

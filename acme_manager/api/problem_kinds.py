@@ -12,7 +12,7 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound, Reque
 from acme_manager import errors
 from acme_manager.domain.runbook import runbook
 
-_WHY = "`detail` says why."
+_WHY = "`detail` gives the reason."
 _ITS_WORDS = "`issuer_problem` has the CA's own message, with an entry in `subproblems` for each name that failed."
 
 
@@ -31,7 +31,7 @@ class ProblemKind(msgspec.Struct, frozen=True):
     @property
     def explanation(self) -> str:
         """What to do about it, for those who write programs."""
-        wait = "`Retry-After` says when to try again, if that is known." if self.status in _PASSING else ""
+        wait = "The `Retry-After` header, if present, says when to try again." if self.status in _PASSING else ""
         return " ".join(filter(None, (self.remedy, self.program, wait)))
 
 
@@ -49,98 +49,103 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         400,
         "invalid-request",
         "Some fields are not valid",
-        program="Each entry in `complaints` names a field and what it should be.",
+        program="Each entry in `complaints` names an invalid field and explains the expected value.",
     ),
     errors.Rejected: ProblemKind(
         400,
         "rejected",
         "This request can't be carried out",
-        program="The same request will fail again.",
+        program="Change the request according to `detail`: repeating it unchanged will fail again.",
     ),
     errors.NeedsTls: ProblemKind(
         400,
         "needs-tls",
-        "This port speaks https",
-        "A proxy in front of the server has to use https, too.",
-        "`tls.allow_plain_http` serves both.",
+        "This port requires HTTPS",
+        "Use https:// in the URL. A reverse proxy in front of the server must also connect with HTTPS.",
+        "To accept plain HTTP on this port as well, set `tls.allow_plain_http` in config.yml.",
     ),
     errors.NotAuthenticated: ProblemKind(
         401,
         "not-authenticated",
         "You are not logged in",
-        "If your token has expired or was revoked, you need a new one.",
-        "Owners send `Authorization: Bearer <token>`, administrators `X-API-Key: <key>`.",
+        "Log in. If your token has expired or was revoked, ask an administrator for a new token.",
+        "Send an API token as `Authorization: Bearer <token>`, or an admin API key as `X-API-Key: <key>`.",
     ),
     errors.LoginFailed: _known(401, "login-failed", "login"),
     errors.LoginDenied: ProblemKind(
         403,
         "login-denied",
-        "You have no permissions here",
-        program="`detail` says who can help. `ui.oidc.admin_groups` and `ui.oidc.owners` have the groups.",
+        "Your account has no access to this server",
+        program="`detail` says whom to contact. `ui.oidc.admin_groups` and `ui.oidc.owners` in config.yml grant access "
+        "to SSO groups.",
     ),
     errors.MissingScope: ProblemKind(
         403,
         "missing-scope",
-        "The scope for that is missing",
-        "Ask an administrator for it.",
+        "Your token lacks the required scope",
+        "Ask an administrator for a token with this scope.",
     ),
     errors.AdministratorsOnly: ProblemKind(
         403,
         "administrators-only",
         "Only administrators may do this",
-        "Ask one, or log in as one.",
-        "Send `X-API-Key: <key>`.",
+        "Log in as an administrator, or ask an administrator to do this for you.",
+        "Send an admin API key as `X-API-Key: <key>`.",
     ),
     errors.ReadOnly: ProblemKind(
         403,
         "read-only",
-        "You may look, but not change anything",
-        "Ask an administrator who may change things to do it.",
+        "Your access is read-only",
+        "Ask an administrator with write access to make this change.",
     ),
     errors.FormRefused: ProblemKind(
-        403, "form-refused", "The form was rejected", "Reload the form on this site, and submit it again."
+        403, "form-refused", "The form was rejected", "Reload the page, and submit the form again."
     ),
     errors.NameNotAllowed: ProblemKind(
         403,
         "name-not-allowed",
         "This name or issuer is not allowed",
-        "Ask an administrator to allow it.",
-        "With `pending_approvals`, the request waits for approval: repeat it once `/api/v1/approvals` shows that.",
+        "Ask an administrator to allow the name or issuer for your token or team.",
+        "If the response has `pending_approvals`, repeat the request once `/api/v1/approvals` shows the approval.",
     ),
-    errors.Denied: ProblemKind(403, "denied", "You may not do this", "Use a token that is allowed to."),
+    errors.Denied: ProblemKind(
+        403, "denied", "Permission denied", "Use a token that has this permission, or ask an administrator."
+    ),
     errors.CertificateNotFound: ProblemKind(
         404,
         "certificate-not-found",
         "Certificate not found",
-        "It may have been deleted, or it belongs to another owner.",
+        "Check the name. The certificate may have been deleted, or may belong to another owner.",
     ),
-    errors.TokenNotFound: ProblemKind(404, "token-not-found", "Token not found", "It has expired or been revoked."),
+    errors.TokenNotFound: ProblemKind(
+        404, "token-not-found", "Token not found", "Check the token ID. The token may have expired or been revoked."
+    ),
     errors.OperationNotFound: ProblemKind(
         404,
         "operation-not-found",
-        "Operation not found",
-        "Those in progress are listed, and the last fifty that have ended.",
+        "Bulk operation not found",
+        "Check the ID. Only running bulk operations and the 50 most recently finished ones are kept.",
     ),
     errors.ChallengeNotFound: ProblemKind(
         404,
         "challenge-not-found",
         "There is no response for this challenge token",
-        "The order it belongs to has ended, or a different installation serves it.",
+        "The order for this token has finished, or was placed by a different server.",
     ),
-    errors.NotFound: ProblemKind(404, "not-found", "Not found", "Check the address."),
+    errors.NotFound: ProblemKind(404, "not-found", "Not found", "Check the URL, and any name or ID in it."),
     errors.CertificateExists: ProblemKind(
         409,
         "certificate-exists",
         "This certificate already exists",
-        "Edit the existing one if you see it. Another needs a name of its own (under More options).",
-        "PUT updates it; `name` tells others apart.",
+        "Edit the existing certificate, or give the new certificate a unique name (under More options).",
+        "Use PUT to update the existing certificate, or set `name` to create a second one.",
     ),
-    errors.StaleVersion: ProblemKind(409, "stale-version", "Somebody else changed it at the same time", "Try again."),
+    errors.StaleVersion: ProblemKind(409, "stale-version", "Another request changed the same record", "Try again."),
     errors.Outdated: ProblemKind(
         412,
         "outdated",
-        "This has been changed in the meantime",
-        "Check what others have changed, then submit yours again.",
+        "The record was changed after you opened it",
+        "Review the other changes, then submit your changes again.",
         "`changes` lists the fields that differ from your request, with their current values. Send the request again "
         "with the version in `ETag` as `If-Match`.",
     ),
@@ -148,14 +153,15 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
     errors.OperationInProgress: ProblemKind(
         429,
         "operation-in-progress",
-        "This certificate is already being worked on",
-        "Wait until that has finished. The certificate's page shows the progress.",
+        "Another operation on this certificate is in progress",
+        "Wait until the operation has finished, then try again. The certificate's page shows the progress.",
     ),
     errors.RateLimited: ProblemKind(
         429,
         "rate-limited",
         "Too many requests",
-        program="The limits are `common.rate_limit_*` and those of the token.",
+        "Wait, then try again. An administrator can raise the rate limit.",
+        "The limits are set by `common.rate_limit_*` in config.yml, and can be overridden for each token.",
     ),
     errors.IssuerRateLimited: _known(
         503, "issuer-rate-limited", "rate_limit", _ITS_WORDS, title="A rate limit of the CA has been reached"
@@ -164,7 +170,9 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         500, "issuance-failed", "The CA did not issue the certificate", program=_ITS_WORDS
     ),
     errors.PrivateCaFault: _known(500, "private-ca-fault", "private_ca", title="The private CA can't sign"),
-    errors.RevocationFailed: ProblemKind(500, "revocation-failed", "The certificate is not revoked", program=_WHY),
+    errors.RevocationFailed: ProblemKind(
+        500, "revocation-failed", "The certificate could not be revoked", program=_WHY
+    ),
     errors.OrderRefused: _known(500, "order-refused", "hook"),
     errors.ChallengeFailed: _known(500, "challenge-failed", "response"),
     errors.DnsFailed: ProblemKind(500, "dns-failed", runbook()["dns"].title, program=_WHY),
@@ -183,8 +191,8 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         503,
         "order-under-way",
         "The CA is still working on the certificate",
-        "Nothing is wrong: the order goes on, and the certificate appears once the CA has issued it. The same request, "
-        f"sent again, joins the order. {runbook()['timeout'].for_operators}",
+        "The order continues in the background, and the certificate appears once the CA has issued it. Repeating the "
+        f"request does not place a second order. {runbook()['timeout'].for_operators}",
     ),
     errors.ProviderUnavailable: _known(503, "provider-unavailable", "login provider"),
     errors.NotLeader: _known(503, "not-leader", "forwarding", title="No leader could be reached"),
@@ -194,60 +202,60 @@ KINDS: Mapping[type[Exception], ProblemKind] = {
         503,
         "outcome-unknown",
         "It is not known whether the request was carried out",
-        "If you don't see that it was done, submit it again. If you were creating a token, revoke one that appears in "
-        "the list without anybody having its secret. If it happens every time, ask the operator.",
-        "A request for a certificate joins the one in progress, or reports that the certificate exists.",
+        "Check whether the change was made, and submit the request again if not. If you were creating a token and it "
+        "appears in the list, revoke it: its secret is lost. If the error persists, contact your administrator.",
+        "Repeating a certificate request is safe: it waits for the running order, or reports the existing certificate.",
     ),
     errors.Busy: ProblemKind(
         503,
         "busy",
         "Too many requests are in progress on this node",
-        "Nothing has been done: try again in a few seconds.",
+        "The request was not processed. Try again in a few seconds.",
     ),
     errors.Unavailable: ProblemKind(
         503,
         "unavailable",
         "A service that this server depends on is unavailable",
-        "Try again in a minute. If that doesn't help, ask the operator.",
+        "Try again in a minute. If the error persists, contact your administrator.",
     ),
     trio.TooSlowError: ProblemKind(
         504,
         "too-slow",
         "The request was not completed in time",
-        "It may still finish in the background: check the current state before you submit it again.",
+        "The request may still finish in the background. Check the result before you submit it again.",
     ),
     RequestEntityTooLarge: ProblemKind(
         413,
         "body-too-large",
         "The request body is too large",
-        "Send at most 1 MiB. The agent takes larger files with certificates: acme-manager-client report FILE.",
+        "Send at most 1 MiB. To import a larger file of certificates, run: acme-manager-client report FILE.",
     ),
     RequestTimeout: ProblemKind(
         408,
         "body-too-slow",
         "The request body did not arrive in time",
-        "Submit it again.",
-        "`-server.http-read-timeout` sets the limit.",
+        "Check your network connection, and submit the request again.",
+        "The server flag `-server.http-read-timeout` sets the time limit.",
     ),
     MethodNotAllowed: ProblemKind(
         405,
         "method-not-allowed",
-        "This address does not support that method",
-        "Start from the home page.",
-        "`Allow` lists the supported methods.",
+        "This URL does not support the HTTP method",
+        "Go to the Overview page, and start again from there.",
+        "The `Allow` header lists the supported methods.",
     ),
     NotFound: ProblemKind(
         404,
         "no-such-page",
-        "There is nothing at this address",
-        "Check the address, or start from the home page.",
-        "`/swagger` lists the addresses.",
+        "There is nothing at this address",  # api/forward.py recognises other nodes' responses by this title
+        "Check the URL, or go to the Overview page.",
+        "`/swagger` lists the API's routes.",
     ),
     Exception: ProblemKind(
         500,
         "internal-error",
         "Internal error",
-        "This is a bug, or an unexpected failure. The server's log has the details under this request ID.",
+        "An unexpected error occurred. Ask your administrator to search the server's log for the request ID.",
     ),
 }
 
@@ -255,7 +263,7 @@ _MALFORMED = ProblemKind(
     400,
     "issuance-malformed",
     "The CA rejected the request as malformed",
-    "The message has its reason: usually a name that the CA does not issue for, or a CSR that it can't read.",
+    "Correct the request according to the CA's error: usually an unsupported name, or a CSR that the CA can't read.",
 )
 
 ALL_KINDS = (*KINDS.values(), _MALFORMED)

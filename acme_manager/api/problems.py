@@ -35,11 +35,11 @@ _MOST = 100  # complaints, or messages of the CA
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What went wrong (RFC 9457).
+    """An error response (RFC 9457 problem details).
 
-    `type` is the address of an explanation. `complaints` lists every invalid field, `changes` the fields that somebody
-    else has changed, and `issuer_problem` is the CA's own response. `error`, `err`, `owner`, `issuer`, `domain` and
-    `name` are for older clients. `pending_approvals` has the IDs of the approval requests that the request waits for.
+    `type` is the URL of an explanation. `complaints` lists the validation errors, `changes` the fields that another
+    request has changed, and `issuer_problem` is the CA's own response. `error`, `err`, `owner`, `issuer`, `domain`
+    and `name` are for older clients. `pending_approvals` has the IDs of the approval requests that are still open.
     """
 
     type: str
@@ -93,14 +93,14 @@ def has_proxy_path(path: str) -> bool:
 def _detail(error: BaseException, kind: ProblemKind, request: ApiRequest) -> str:
     if isinstance(error, NotFound):
         if has_proxy_path(request.path):
-            return f"{kind.title}: a proxy that has this server below a path has to remove that path from addresses"
+            return f"{kind.title}: if a reverse proxy serves this server under a path prefix, it must strip the prefix"
         # Not served as if there were none: after `DELETE …/$issuer/$domain`, somebody's $domain may be empty.
         if request.path.endswith("/"):
-            return f"{kind.title}, which ends with a slash"
+            return f"{kind.title}: remove the trailing slash, or add the missing last part of the path"
     foreseen = isinstance(error, errors.AcmeManagerError)
     detail = shortened_but_links(str(error), _LONGEST) if foreseen and str(error) else kind.title
     misspelt = isinstance(error, errors.InvalidRequest) and request.ignored
-    return f"{detail} (fields that are not known were ignored: {request.ignored})" if misspelt else detail
+    return f"{detail} (unknown fields were ignored: {request.ignored})" if misspelt else detail
 
 
 def _context(request: ApiRequest, detail: str) -> dict[str, str]:

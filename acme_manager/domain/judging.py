@@ -41,7 +41,7 @@ def failed_request(attempt: Attempt, now: datetime) -> Condition | None:
     if attempt.outcome == "failed":
         sentence, advice = attempt.error or LEADERS_LOG, _advice_on_request(runbook_key)
     else:
-        sentence, advice = "it was interrupted because its node stopped", "Request it again."
+        sentence, advice = "it was interrupted because a node stopped", "Request the certificate again."
     return Condition(
         code=Code.REQUEST_FAILED,
         tone=Tone.WARN,
@@ -89,7 +89,7 @@ def _failing(facts: ConditionFacts, now: datetime) -> Condition | None:
         entry = runbook()[runbook_key]
         advice = f"The renewal is retried automatically. {entry.for_operators}" if entry.user_advice else entry.advice
     fails = "The renewal could not be attempted" if not known.failures else "The renewal is failing"
-    waits = f"It is waiting for a rate limit of the CA: {known.waits_for}. " if known.waits_for else ""
+    waits = f"The renewal is waiting for a CA rate limit: {known.waits_for}. " if known.waits_for else ""
     return Condition(
         code=Code.FAILING,
         tone=_tone(facts, now),
@@ -114,7 +114,8 @@ def _no_issuer(facts: ConditionFacts, now: datetime) -> Condition | None:
         tone=Tone.BAD if due else Tone.WARN,
         sentence=f"The issuer '{facts.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=Remedy.ISSUER,
-        advice="Have an administrator add it to `config.yml` on all nodes, or move what it issued with a bulk action.",
+        advice="Ask an administrator to add the issuer to `config.yml` on all nodes, or to move its certificates to "
+        "another issuer on the Bulk operations page.",
     )
 
 
@@ -129,25 +130,27 @@ def _renewing(facts: ConditionFacts, now: datetime) -> Condition | None:
 def _revoked(facts: ConditionFacts, _now: datetime) -> Condition | None:
     if not facts.revoked:
         return None
-    return _new_key(Code.REVOKED, "It was revoked, since others may have its private key: it needs a new key.", facts)
+    sentence = "The certificate was revoked because its private key may be compromised. It needs a new key."
+    return _new_key(Code.REVOKED, sentence, facts)
 
 
 def _key_disclosed(facts: ConditionFacts, _now: datetime) -> Condition | None:
     if not facts.disclosed:
         return None
-    return _new_key(Code.KEY_DISCLOSED, "Its private key was pasted into a request, where others could read it.", facts)
+    sentence = "The certificate's private key was pasted into a request, where others could read it."
+    return _new_key(Code.KEY_DISCLOSED, sentence, facts)
 
 
 def _new_key(code: Code, sentence: str, facts: ConditionFacts) -> Condition:
     remedy, advice = Remedy.RENEW, runbook()["disclosed"].advice
     if facts.client:
         remedy = Remedy.HOSTS
-        advice = "Have its ACME client order another with a new key. If nobody needs the certificate, delete it."
+        advice = (
+            "Make the ACME client order a new certificate with a new key, or delete the certificate if it is unused."
+        )
     elif facts.host_key:
-        remedy, advice = Remedy.CHANGE, "Create a new key on its host, and edit the certificate: paste the new CSR"
-        advice += "." if facts.revoked else ", and have the old one revoked."
-        with_agent = "it does that at its next run" if facts.revoked else "use Replace key instead"
-        advice += f" If an agent runs there, {with_agent}."
+        remedy = Remedy.CHANGE
+        advice = _NEW_KEY_AFTER_REVOCATION if facts.revoked else _NEW_KEY_AFTER_EXPOSURE
     return Condition(code=code, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key="disclosed")
 
 
@@ -159,10 +162,10 @@ def _waiting(facts: ConditionFacts, now: datetime) -> Condition | None:
         return Condition(
             code=Code.WAITING,
             tone=Tone.BAD if now >= plan.end else Tone.BUSY,
-            sentence=f"The renewal is due, and is waiting for a rate limit of the CA: {limit}.",
+            sentence=f"The renewal is due, and is waiting for a CA rate limit: {limit}.",
         )
     if plan.code == "calendar" and plan.end <= now < plan.due:
-        sentence = "The renewal window has passed. The renewal is waiting for the next time that the calendar allows."
+        sentence = "The renewal window has passed. The renewal is waiting until the renewal calendar allows it."
         return Condition(code=Code.WAITING, tone=Tone.WARN, sentence=sentence, remedy=Remedy.RENEW, advice=_RENEW_NOW)
     return None
 
@@ -171,9 +174,9 @@ def _late(facts: ConditionFacts, now: datetime) -> Condition | None:
     if facts.late is None or now < facts.late:
         return None
     sentence, remedy = "The renewal window has passed, but the certificate has not been renewed.", Remedy.RENEW
-    advice = "Renew it now. Also have an administrator look for a failed worker, on the page Cluster."
+    advice = "Renew the certificate now, and ask an administrator to check the Cluster page for a failing worker."
     if facts.client:
-        sentence = "The renewal window has passed, but its ACME client has not renewed the certificate."
+        sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
         remedy, advice = Remedy.HOSTS, runbook()["client"].advice
     runbook_key = "client" if facts.client else "late"
     return Condition(
@@ -189,9 +192,11 @@ def _behind(facts: ConditionFacts, now: datetime) -> Condition | None:
     others = [*behind.get(HostUse.NOT_SERVED, ()), *facts.never_delivered]
     expired = facts.predecessor_end is not None and facts.predecessor_end <= now
     sentences = (
-        f"The old one is served by {listed(old)}." if old else "",
-        f"A served certificate expired on {facts.predecessor_end:%Y-%m-%d %H:%M} UTC." if expired else "",
-        f"It is not served by {listed(others)}." if others else "",
+        f"The previous certificate is still served by {listed(old)}." if old else "",
+        f"A certificate that is still being served expired on {facts.predecessor_end:%Y-%m-%d %H:%M} UTC."
+        if expired
+        else "",
+        f"The certificate is not served by {listed(others)}." if others else "",
     )
     return Condition(
         code=Code.OLD_SERVED if HostUse.OLD_SERVED in behind else Code.NOT_INSTALLED if old else Code.NOT_SERVED,
@@ -212,7 +217,10 @@ def _request_failed(facts: ConditionFacts, now: datetime) -> Condition | None:
 def _held(facts: ConditionFacts, now: datetime) -> Condition | None:
     if not facts.held:
         return None
-    sentence, advice = f"Automatic renewal is on hold: {facts.held}.", "That bulk action has to end first."
+    sentence = f"Automatic renewal is on hold: {facts.held}."
+    advice = (
+        "Wait for the bulk operation to finish. An administrator can resume or abort it on the Bulk operations page."
+    )
     return Condition(code=Code.HELD, tone=_tone(facts, now), sentence=sentence, remedy=Remedy.OPERATION, advice=advice)
 
 
@@ -221,15 +229,15 @@ def _due(facts: ConditionFacts, now: datetime) -> Condition | None:
         return None
     sentence = "The renewal is due and about to start."
     if facts.client:
-        sentence = "The renewal is due: its ACME client renews it in one of its next runs."
+        sentence = "The renewal is due. The ACME client should renew the certificate at one of its next runs."
     return Condition(code=Code.DUE, tone=Tone.BUSY, sentence=sentence)
 
 
 def _unknown(facts: ConditionFacts, _now: datetime) -> Condition | None:
     if facts.life is not None:
         return None
-    sentence = "Its record has no readable expiry date, so it is not renewed automatically."
-    advice = "Renew it once to complete its record."
+    sentence = "The certificate's stored record has no readable expiry date, so it is not renewed automatically."
+    advice = "Renew the certificate manually once to repair the record."
     return Condition(code=Code.UNKNOWN, tone=Tone.WARN, sentence=sentence, remedy=Remedy.RENEW, advice=advice)
 
 
@@ -237,20 +245,26 @@ def _arriving(facts: ConditionFacts, now: datetime) -> Condition | None:
     if facts.seen or facts.settled is None or facts.has_settled(now):
         return None
     if not facts.hosts:
-        return Condition(code=Code.ISSUED, tone=Tone.QUIET, sentence="It is new, and no host has reported it yet.")
+        return Condition(
+            code=Code.ISSUED,
+            tone=Tone.QUIET,
+            sentence="The certificate is new, and no host has reported installing it yet.",
+        )
     late = [name for use, names in facts.hosts.items() if use.wrong for name in names]
-    until = f"until {facts.settled:%Y-%m-%d %H:%M} UTC"
-    sentence = f"It is on its way to {listed(late)}, {until}." if late else f"Its hosts have {until} to serve it."
+    hosts = listed(late) if late else "its hosts"
+    sentence = (
+        f"The certificate is being deployed to {hosts}. This should finish by {facts.settled:%Y-%m-%d %H:%M} UTC."
+    )
     return Condition(code=Code.ARRIVING, tone=Tone.BUSY, sentence=sentence)
 
 
 def _served(facts: ConditionFacts, _now: datetime) -> Condition:
-    how = "Its ACME client renews it." if facts.client else "It will be renewed automatically."
+    how = "An ACME client renews this certificate." if facts.client else "It will be renewed automatically."
     if facts.seen:
-        return Condition(code=Code.FINE, tone=Tone.GOOD, sentence=f"It is served. {how}")
+        return Condition(code=Code.FINE, tone=Tone.GOOD, sentence=f"The certificate is deployed. {how}")
     if facts.client:  # agents report only what they look after themselves
         return Condition(code=Code.UNSEEN, tone=Tone.QUIET, sentence=how)
-    sentence = f"Nobody has seen it served within the last day. {how}"
+    sentence = f"No agent has verified in the last 24 hours that the certificate is being served. {how}"
     return Condition(code=Code.UNSEEN, tone=Tone.QUIET, sentence=sentence, advice=_LOOK)
 
 
@@ -274,9 +288,9 @@ _RULES: tuple[Callable[[ConditionFacts, datetime], Condition | None], ...] = (
 _REMOVED = Condition(
     code=Code.REMOVED,
     tone=Tone.WARN,
-    sentence="The certificate is no longer in storage, although nobody has deleted it here.",
+    sentence="The certificate is missing from storage, but was not deleted through this server.",
     remedy=Remedy.CHANGE,
-    advice="If it is still needed, restore its secret in storage, or request it again.",
+    advice="If the certificate is still needed, restore its secret in Vault, or request the certificate again.",
 )
 _BUTTONS = {
     **dict.fromkeys(("caa", "dns", "credentials", "unknown_zone", "challenge"), Remedy.DNS),
@@ -285,9 +299,20 @@ _BUTTONS = {
     **dict.fromkeys(("account", "private_ca"), Remedy.ISSUER),
     "wrong_certificate": Remedy.RENEW,
 }
-_LOOK = "An agent on its host finds out what the services there show. Name others in its 'check'."
-EXPIRED_SENTENCE = "It has expired."
-_RENEW_NOW = "Renew it now, or wait for the next attempt."
+_LOOK = (
+    "To verify the deployment, run an agent on the host. If the certificate is served on another address, set 'check' "
+    "in the agent's configuration to that address."
+)
+_NEW_KEY_AFTER_REVOCATION = (
+    "If an agent manages the key, it generates a new key at its next run. Otherwise, generate a new key on the host, "
+    "then edit the certificate and paste the new CSR."
+)
+_NEW_KEY_AFTER_EXPOSURE = (
+    "If an agent manages the key, choose Replace key. Otherwise, generate a new key on the host, then edit the "
+    "certificate, paste the new CSR, and choose to revoke the previous certificate."
+)
+EXPIRED_SENTENCE = "The certificate has expired."
+_RENEW_NOW = "Renew the certificate now, or wait for the next automatic attempt."
 
 
 def _tone(facts: ConditionFacts, now: datetime) -> Tone:

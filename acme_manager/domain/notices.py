@@ -33,6 +33,7 @@ _MOST_PROBLEMS = 200  # in a ledger, which is part of a record in storage
 _LONGEST_TITLE = 200  # characters of it in a ledger
 _TIMES = ("since", "gone", "tried", "told", "over")
 _DIGEST_HOUR = 8
+_PAGE_NAMES = {"findings": "Discovery", "operations": "Bulk operations", "operation": "Bulk operation"}
 
 
 class Trouble(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +65,8 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def link(self) -> str:
         """The text of the link to the page: what to do there, or its name."""
-        return self.action or self.page.partition("?")[0].capitalize()
+        path = self.page.partition("?")[0]
+        return self.action or _PAGE_NAMES.get(path, path.capitalize())
 
     @property
     def runbook_link(self) -> str:
@@ -235,7 +237,7 @@ def due(
             if not known.gone or now - known.gone < _calm(known, patience) or rests(ledger, key, now):
                 lasting.add(id)
     solved = [
-        _solved(id, same, "Dismissed" if any(dismissed(key) for key, _ in same) else "Solved")
+        _solved(id, same, "Dismissed" if any(dismissed(key) for key, _ in same) else "Resolved")
         for id, same in ended.items()
         if id not in lasting
     ]
@@ -253,13 +255,13 @@ def _calm(known: KnownProblem, patience: float) -> float:
 
 
 def _problem(trouble: Trouble, known: KnownProblem, link: str) -> Message:
-    since = f"Since {in_words(known.since)}."
+    since = f"Active since {in_words(known.since)}."
     page = f"Details: {link}/ui/{trouble.page}" if link else ""
     if link and trouble.runbook_link:
         page += f"\nTroubleshooting: {link}/ui/{trouble.runbook_link}"
     notice = ""
     if trouble.by and not known.worse:
-        notice = f"If nobody does anything, visitors notice it on {in_words(trouble.by.timestamp())}."
+        notice = f"Unless this is fixed, clients will get TLS errors from {in_words(trouble.by.timestamp())}."
     id = f"{known.id}-{known.worse:.0f}" if known.worse else known.id
     lines = (trouble.detail, " ".join(filter(None, (since, notice))), page, _footer(id))
     return Message(
@@ -271,8 +273,8 @@ def _solved(id: str, same: Sequence[tuple[str, KnownProblem]], how: str) -> Mess
     """Return the message that whatever the message with this ID told of is over."""
     first, *others = (known for _, known in same)
     since, gone = min(one.since for _, one in same), max(one.gone for _, one in same)
-    what = "This problem is over" if how == "Solved" else "Nobody watches this any more"
-    text = f"{what}. It lasted from {in_words(since)} to {in_words(gone)}."
+    what = "This alert is resolved" if how == "Resolved" else "This alert was dismissed, and is no longer monitored"
+    text = f"{what}. It was active from {in_words(since)} to {in_words(gone)}."
     title = f"{how}: {first.title}{f', and {len(others)} more' if others else ''}"
     return Message(
         id=id + OVER, title=title, text=f"{text}\n\n{_footer(id + OVER)}", about=[key for key, _ in same], over=True
@@ -284,16 +286,16 @@ def _one(same: Sequence[Message]) -> Message:
     first, *others = same
     if not others:
         return first
-    title = f"{first.title}, and {len(others)} more for the same reason"
+    title = f"{first.title}, and {len(others)} more with the same cause"
     text, _, _footing = first.text.rpartition("\n\n")
-    return _joined(same, title, text, "", "For the same reason:", *_titles(others))
+    return _joined(same, title, text, "", "Alerts with the same cause:", *_titles(others))
 
 
 def _few(messages: Sequence[Message]) -> Sequence[Message]:
     """Return one message instead of many: what has broken so much at once needs one look."""
     if len(messages) <= _MOST_APART:
         return messages
-    what = "problems are over" if all(one.over for one in messages) else "new problems"
+    what = "alerts resolved" if all(one.over for one in messages) else "new alerts"
     return [_joined(messages, f"{len(messages)} {what}", *_titles(messages))]
 
 
@@ -364,14 +366,16 @@ def _before(local: datetime) -> str:
 def digest(month: str, lines: Iterable[str], receiver: str) -> Message:
     """Return the digest for a month."""
     id = _id(f"digest {receiver}", month)
-    return Message(id=id, title=f"Certificates in {month}", text="\n".join((*lines, "", _footer(id))), digest=month)
+    return Message(
+        id=id, title=f"Certificate summary for {month}", text="\n".join((*lines, "", _footer(id))), digest=month
+    )
 
 
 def trial(now: float, sender: str) -> Message:
     """Return a test message."""
     id = _id("test", now)
-    text = f"{sender} can reach you. You will get a message for each problem that needs you, and one when it is over."
-    return Message(id=id, title="This is a test", text=f"{text}\n\n{_footer(id)}")
+    text = f"Notifications from {sender} work. You will be notified of each alert, and again when it is resolved."
+    return Message(id=id, title="Test notification", text=f"{text}\n\n{_footer(id)}")
 
 
 def in_words(at: float) -> str:
@@ -380,7 +384,7 @@ def in_words(at: float) -> str:
 
 
 def _footer(id: str) -> str:
-    return f"Message {id}"
+    return f"Notification ID: {id}"
 
 
 _FIRST_PAUSE = 30.0  # seconds; each further one is twice as long, and four times if the message may be there

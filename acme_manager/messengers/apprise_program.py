@@ -48,9 +48,9 @@ _STATUS = re.compile(r"\berror=(\d{3})\b")
 _LEFT_OUT = re.compile(r"(?:Dropp|Ignor)(?:ed|ing) .*?\(([^()]+)\)")
 _ANSWER = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  # no page for browsers
 _REFUSED = frozenset({400, 413, 414, 415, 422})  # statuses that are about the message, not about the address
-_REDIRECTS = "It redirects elsewhere, perhaps only to TLS, for which the scheme ends in s."
+_REDIRECTS = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
 _ALL = object()
-_SLOW = "There was no time left, as the service is slow."
+_SLOW = "Skipped, because the service was too slow for the earlier recipients."
 
 
 class Targets(logging.Handler):
@@ -133,7 +133,7 @@ class Targets(logging.Handler):
 
     def report(self, *, accepted: bool) -> dict[str, Any]:
         """Return the report; `accepted` is what the service makes of it all."""
-        whole = self.failed.pop("", _lack("", "The service did not accept it."))
+        whole = self.failed.pop("", _lack("", "The service did not accept the notification."))
         if accepted and not self._turns:
             self.reached = True
         elif not accepted and not self.failed:  # it can't be said who lacks it
@@ -333,7 +333,7 @@ def main() -> None:
     asset = apprise.AppriseAsset(app_id="ACME Manager", app_desc="ACME Manager", app_url="")
     service, accepted = apprise.Apprise.instantiate(asked["url"], asset=asset), False
     if service is None:
-        targets.fail("Apprise knows no service with such an address. For a program of your own, set signing_secret.")
+        targets.fail("The URL in 'to' is not a valid Apprise URL. For a webhook of your own, also set signing_secret.")
     else:
         prepare(service, asked, targets)
         present(service, asked["title"])

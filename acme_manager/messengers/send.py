@@ -123,13 +123,13 @@ async def send_by_apprise(
             env=passed,
         )
     if limit.cancelled_caught:
-        raise MessageFailed(f"no answer within {_PATIENCE:g} s", unsure=True)
+        raise MessageFailed(f"the notification service did not respond within {_PATIENCE:g} s", unsure=True)
     if done.returncode:
         last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise MessageFailed(masked(f"Apprise has failed: {last or done.returncode}", url))
+        raise MessageFailed(masked(f"the notification library Apprise failed: {last or done.returncode}", url))
     report = msgspec.json.decode(done.stdout, type=SendReport)
     learn_from_program(passed, in_words(report.failed.values()))
-    other = "one of its targets" if report.reached else ""
+    other = "one of the recipients" if report.reached else ""
     failed = {
         target: replace(one, name=one.name if _PEOPLE.fullmatch(one.name) else other, why=masked(one.why, url))
         for target, one in report.failed.items()
@@ -192,16 +192,16 @@ async def send_webhook(url: str, secret: str, message: Message, at: datetime, en
         lost = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
         raise MessageFailed(masked(_plain(error), url), unsure=lost) from None  # the original error has the address
     if not answer.is_success:
-        raise MessageFailed(f"it responds with status {answer.status_code}", refused=answer.is_client_error)
+        raise MessageFailed(f"the webhook responded with status {answer.status_code}", refused=answer.is_client_error)
 
 
 def _plain(error: Exception) -> str:
     if isinstance(error, httpx.TimeoutException | trio.TooSlowError):
-        return f"no answer within {_WEBHOOK_PATIENCE:g} s"
+        return f"the webhook did not respond within {_WEBHOOK_PATIENCE:g} s"
     if isinstance(error, httpx.ProxyError):
-        return f"it can't be reached: {error}"
+        return f"the webhook can't be reached: {error}"
     system = next((cause for cause in causes(error) if isinstance(cause, OSError)), None)
-    return f"it can't be reached: {reason_by_system(system) if system else type(error).__name__}"
+    return f"the webhook can't be reached: {reason_by_system(system) if system else type(error).__name__}"
 
 
 def signature(secret: str, id: str, at: int, body: bytes) -> str:

@@ -119,9 +119,9 @@ class Dependencies:
         for part, wrong in found.items():
             self._gauge.labels(part).set(1 if wrong else 0)
             if wrong and wrong != before.get(part):
-                _log.warning("part does not work", part=part, error=wrong, remedy=entry_of(part).advice, told="part")
+                _log.warning("dependency is failing", part=part, error=wrong, remedy=entry_of(part).advice, told="part")
             elif before.get(part) and not wrong:
-                _log.info("part works again", part=part)
+                _log.info("dependency has recovered", part=part)
 
     def told(self) -> Findings:
         """Return what is wrong with each part, and what to do about it."""

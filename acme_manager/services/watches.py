@@ -48,7 +48,7 @@ _log = structlog.get_logger(__name__)
 
 ABSENT = 86400.0  # seconds for which a member is missing; a host that was invited may take some time
 ROLLOUT = 900.0  # seconds for which nodes differ; people change one after the other
-_OPEN = "anybody who reaches the port of the ring can read, change and stop everything in it"
+_OPEN = "anyone who can reach the gossip port can join the cluster, read and change its state, and stop it"
 _FEW_LOGINS = 20  # enough for two weeks of a token_max_ttl of a day, and some starts
 
 
@@ -77,7 +77,7 @@ async def absent_members(settings: Settings, cluster: Cluster, lasting: Lasting)
     gone = lasting.of(sorted(named - there) if there <= named and cluster.leader() is not None else ())
     if not gone:
         return {}
-    return {"members": f"no node has been at {listed(gone)} for a day"}
+    return {"members": f"no node has been running at {listed(gone)} for a day"}
 
 
 def _addresses(members: Iterable[str]) -> set[str]:
@@ -109,7 +109,7 @@ def _differing(told: Mapping[str, Mapping[str, str]]) -> Iterator[tuple[str, str
         without = nodes.pop("", None)
         where = [f"missing on {listed(without)}"] if without else []
         if len(nodes) > 1:
-            where.append(f"one CA on {', another on '.join(map(listed, nodes.values()))}")
+            where.append(f"points to one CA on {', and to another CA on '.join(map(listed, nodes.values()))}")
         if where:
             yield issuer, ", ".join(where)
 
@@ -119,7 +119,7 @@ async def strangers(cluster: Cluster) -> Findings:
     found = cluster.statistics().get("strangers")
     if not found:
         return {}
-    return {"strangers": f"{listed(found)}: nodes of a cluster with another storage and the same ring key"}
+    return {"strangers": f"these nodes have this cluster's gossip key, but different storage: {listed(found)}"}
 
 
 async def encryption(cluster: Cluster) -> Findings:
@@ -135,14 +135,14 @@ async def secret_id(
     ends.pop("secret id", None)
     why = ""
     if life.logins <= _FEW_LOGINS:
-        left = f"can be used for {life.logins:g} more logins, and each start needs one"
-        why = left if life.logins else "is used up or was destroyed, and the next login fails"
+        left = f"can be used for {life.logins:g} more logins, and each restart uses one login"
+        why = left if life.logins else "is used up or was destroyed, so the next login will fail"
     if life.period is not None:
         end = life.period[1]
         ends["secret id"] = end.timestamp()
         if ends_soon(*life.period, min(now, end - timedelta.resolution)):  # also once it has ended
             why = f"{'expires' if now < end else 'expired'} on {end:%-d %b %Y}"
-    return {"secret id": f"it {why}"} if why else {}
+    return {"secret id": f"the secret ID {why}"} if why else {}
 
 
 async def left_storage(config_path: str, certificates: Sized) -> Findings:
@@ -203,16 +203,16 @@ class ClockWatch:
         others = dict(self._others(now, since))
         self._clock.look(now, others.values())
         off = {name: (at - other).total_seconds() for name, other in others.items()}
-        said = [f"{_in_words(seconds)} {name}'s" for name, seconds in off.items() if abs(seconds) > SKEW]
+        said = [f"{_in_words(seconds)} the clock of {name}" for name, seconds in off.items() if abs(seconds) > SKEW]
         if not said:
             return {}
-        return {CLOCK: f"it is {', and '.join(said)}"}
+        return {CLOCK: f"this node's clock is {', and '.join(said)}"}
 
     def _jump(self, step: float) -> None:
         _log.warning(
-            "the clock was set, or this machine has slept",
+            "the system clock jumped: it was set, or the machine was suspended",
             jump=f"{span(abs(step))} {'ahead' if step > 0 else 'back'}",
-            remedy="if it is wrong, correct it: what it takes for expired is refused, and destroyed after a day",
+            remedy="check the time with timedatectl: tokens that appear expired are rejected, and deleted after a day",
         )
         self._nodes.clear()
         for call in self.jumped:
@@ -271,7 +271,7 @@ class ExpiryWatch:
 
     @_ends.default
     def _registered(self) -> Gauge:
-        help = "Unix time at which the certificate in a configured file expires, or the last of several CAs"
+        help = "Unix time at which the certificate in a configured file expires; for a CA bundle, the latest expiry"
         name = "acme_manager_certificate_file_expires_timestamp_seconds"
         return Gauge(name, help, ["setting"], registry=self.registry)
 
@@ -293,7 +293,9 @@ class ExpiryWatch:
             self.ends[_PART + setting] = last.timestamp()
             notice = SOON if setting in {_SERVER, _VAULT} else _NOTICE
             if ending := [one for one in certificates if _is_due(one, certificates, now, notice)]:
-                where = f"in {path}" if path else "and nothing can be stored or renewed without it"
+                where = (
+                    f"in {path}" if path else "and without this certificate of Vault, nothing can be stored or renewed"
+                )
                 found[_PART + setting] = f"{', '.join(_end_of(one, now) for one in ending)}, {where}"
         return found
 

@@ -26,8 +26,13 @@ def run_promtool(tmp_path, tests, page_url):
     for case in cases:
         entry = entries[case["alertname"]]
         for alert in case.get("exp_alerts", ()):
-            alert["exp_annotations"]["description"] += f" {entry.advice}"
-            alert["exp_annotations"]["runbook_url"] = f"{page_url}#{entry.anchor}"
+            annotations = alert["exp_annotations"]  # cases may share these, so they are not changed in place
+            description = f"{annotations['description']} {entry.advice}"
+            alert["exp_annotations"] = {
+                **annotations,
+                "description": description,
+                "runbook_url": f"{page_url}#{entry.anchor}",
+            }
     document = {**read_cases(), "rule_files": [str(ROOT / "config/alerts.yml")], "tests": tests}
     file = tmp_path / "cases.yml"
     file.write_text(yaml.safe_dump(document))

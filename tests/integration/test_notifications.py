@@ -76,7 +76,7 @@ async def test_a_test_message_arrives_or_the_command_says_why_not(tmp_path: Path
 
         sent = await test("mail")
         assert (sent.returncode, sent.stdout) == (0, "the test message for 'mail' was accepted\n"), sent.stderr
-        assert [title for title, _ in box.mails] == ["This is a test"]
+        assert [title for title, _ in box.mails] == ["Test notification"]
         failed = await test("lost")
         assert failed.returncode == 1
         assert "127.0.0.1" in failed.stderr
@@ -84,7 +84,9 @@ async def test_a_test_message_arrives_or_the_command_says_why_not(tmp_path: Path
 
 
 def message(title: str = "Issuer le is down", text: str = "Refused.", **facts: Any) -> Message:
-    return Message(**{"id": "5f1d", "title": title, "text": f"{text}\n\nMessage 5f1d", "tone": Tone.BAD, **facts})
+    return Message(
+        **{"id": "5f1d", "title": title, "text": f"{text}\n\nNotification ID: 5f1d", "tone": Tone.BAD, **facts}
+    )
 
 
 async def test_who_accepts_a_mail_has_it_and_who_does_not_is_named() -> None:
@@ -194,7 +196,7 @@ async def test_any_length_arrives_and_an_incident_ends(tmp_path: Path) -> None:
         too_long = len(got[-1][1].get("content") or "") > 2000
         return Reply(status=400 if too_long else 200, body=b'{"requestId": "1"}')
 
-    over = message("Solved: Issuer le is down", id=f"5f1d{OVER}", tone=Tone.GOOD, over=True)
+    over = message("Resolved: Issuer le is down", id=f"5f1d{OVER}", tone=Tone.GOOD, over=True)
     async with services(tmp_path, take) as environ:
         lines = "\n".join(f"- www.shop-{number}.example.com" for number in range(200))
         await send_by_apprise(f"discord://1234567890/{'a' * 68}", message(text=lines), environ)
@@ -321,7 +323,7 @@ async def test_a_phone_shows_what_slack_is_told_before_one_opens_it(tmp_path: Pa
 
 
 async def test_the_address_of_a_webhook_without_its_secret_is_refused_with_what_is_missing() -> None:
-    with pytest.raises(MessageFailed, match=r"For a program of your own, set signing_secret\."):
+    with pytest.raises(MessageFailed, match=r"For a webhook of your own, also set signing_secret\."):
         await send_by_apprise("https://127.0.0.1:1/hook", LISTED, os.environ)
 
 

@@ -23,7 +23,7 @@ from tests.parts.program import LOOPBACK
 from tests.parts.tls import server_context
 
 SECRET = "whsec_c2VjcmV0IG9mIHRoZSB0ZXN0"
-_ID = re.compile(r"^Message (\S+)", re.MULTILINE)
+_ID = re.compile(r"^Notification ID: (\S+)", re.MULTILINE)
 
 
 @attrs.define(eq=False)

@@ -37,8 +37,8 @@ from acme_manager.services.settings import Settings
 _log = structlog.get_logger(__name__)
 
 _IN_CLEAR = (
-    "its password crosses the network without TLS: use jsons:// or the like; for mail, mailtos:// with mode=ssl and "
-    "the server's port for TLS, mostly 465. If nobody on the way can read it, add mode=insecure"
+    "the receiver's password was sent without TLS. Use the TLS variant of the URL scheme, such as jsons://. For email, "
+    "use mailtos:// with mode=ssl and the TLS port, usually 465. On a trusted network, add mode=insecure instead"
 )
 
 
@@ -71,9 +71,9 @@ class Notifier:
         self.last: dict[str, Sending] = {}
         self.tested: set[str] = set()  # receivers that have just got a test message
         self._known: dict[str, tuple[Receiver, str, str]] = {}
-        told = "Messages that this node has sent to a receiver of common.notifications"
+        told = "Notifications that this node has sent, by receiver in common.notifications"
         self.sent = Counter(f"{PREFIX}_notifications_sent", told, ["receiver"], registry=registry)
-        told = "Messages that it could not send; they are sent again"
+        told = "Failed attempts to send a notification, by receiver; failed notifications are retried"
         self.failed = Counter(f"{PREFIX}_notifications_failed", told, ["receiver"], registry=registry)
 
     @property
@@ -103,7 +103,9 @@ class Notifier:
             try:
                 await self._address(one)
             except MessageFailed as error:
-                _log.warning("address of a receiver of messages can't be read", receiver=one.name, error=str(error))
+                _log.warning(
+                    "can't read a receiver's URL, so it gets no notifications", receiver=one.name, error=str(error)
+                )
 
     async def address_mark(self, receiver: Receiver, known: str) -> str:
         """Return a text that changes with where a receiver is, or what is `known` of that while it can't be read.
@@ -131,19 +133,19 @@ class Notifier:
             failures = self.last[name].failures + 1 if name in self.last else 1
             self.last[name] = Sending(self.clock.now(), message.title, str(error), failures)
             self.failed.labels(name).inc()
-            _log.error("message not sent", **about, error=str(error), row="messages")
+            _log.error("notification not sent; it will be retried", **about, error=str(error), row="messages")
             return Outcome(reached=False, refused=error.refused, unsure=error.unsure)
         warning = in_words(report.failed.values())
         if report.failed:
             self.failed.labels(name).inc()
-            _log.error("message not sent to everybody", **about, error=warning, row="messages")
+            _log.error("notification not delivered to all recipients", **about, error=warning, row="messages")
         if report.in_clear:
-            _log.warning("a message was sent, but not safely", receiver=name, reason=_IN_CLEAR)
+            _log.warning("notification sent with an unencrypted password", receiver=name, reason=_IN_CLEAR)
             warning = "; ".join(filter(None, (warning, _IN_CLEAR)))
         self.last[name] = Sending(self.clock.now(), message.title, warning=warning, everybody=not report.failed)
         self.sent.labels(name).inc()
         heard = (self.last.get(one.name) for one in self.receivers)  # who has left may never have heard the last one
-        _log.info("message sent", **about, over=not any(one and (one.error or not one.everybody) for one in heard))
+        _log.info("notification sent", **about, over=not any(one and (one.error or not one.everybody) for one in heard))
         return Outcome(
             reached=True, lacks={target: one.unsure for target, one in report.failed.items() if not one.refused}
         )
@@ -152,7 +154,9 @@ class Notifier:
         """Send a test message, and return what has become of it. Raises NotFound."""
         receiver = next((one for one in self.receivers if one.name == name), None)
         if receiver is None:
-            there = f": it has {listed(one.name for one in self.receivers)}" if self.receivers else ""
+            there = (
+                f"; the configured receivers are {listed(one.name for one in self.receivers)}" if self.receivers else ""
+            )
             raise NotFound(f"common.notifications has no receiver '{name}'{there}")
         message = trial(self.clock.now().timestamp(), sender)
         with suppress(MessageFailed):  # sending it says so
@@ -194,10 +198,10 @@ class Notifier:
             where = f"'{key}' from {value}"
             if found := await self.secrets.value(value, where):
                 return found
-            raise DnsFailed(f"{where}: it is empty", cause="credentials")
+            raise DnsFailed(f"{where}: the value is empty", cause="credentials")
         if not value.startswith(ENVIRONMENT):
             return value
         name = value.removeprefix(ENVIRONMENT)
         if not environ.get(name):
-            raise MessageFailed(f"'{key}': the variable {name} is not set")
+            raise MessageFailed(f"'{key}': the environment variable {name} is not set")
         return environ[name]

@@ -259,7 +259,7 @@ def _read(text: str | bytes, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:  # written by a node of another version
-        _log.warning("notes about messages can't be read, skipped", error=str(error))
+        _log.warning("notification history can't be read; some notifications may be repeated", error=str(error))
         return None
 
 
@@ -298,9 +298,9 @@ async def digest_lines(
         "",
         *_listed("Issued or renewed", renewed),
         "",
-        *_listed("Renewals of the next 31 days, which need nothing from you", coming),
+        *_listed("Automatic renewals in the next 31 days", coming),
         "",
-        f"Open problems: {len(troubles) or 'none'}",
+        f"Active alerts: {len(troubles) or 'none'}",
         *(f"- {one.title}" for one in troubles.values()),
     ]
 

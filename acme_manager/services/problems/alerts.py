@@ -138,8 +138,9 @@ class Alerts:
             used, clients = self.fetches.last_use(token.id), self.tokens.accounts(token.id)
             others = (one for one in tokens if one.username == token.username and end_of(one.expires) > end)
             if clients or not any(_stands_in(one, token, used) for one in others):
-                title = f"A token of {token.username} runs out on {end:%-d %b %Y}"
-                detail = f"{token.purpose or 'Whatever uses it'} ({key}) is refused then. {_remedy(token, clients)}"
+                title = f"A token of {token.username} expires on {end:%-d %b %Y}"
+                name = f" ({token.purpose})" if token.purpose else ""
+                detail = f"After that date, requests with {key}{name} are rejected. {_remedy(token, clients)}"
                 yield Trouble(key=key, tone=Tone.WARN, title=title, detail=detail, until=end, page="tokens")
 
 
@@ -148,8 +149,10 @@ def _forgotten(operations: Iterable[Operation], now: datetime) -> Iterator[Troub
     for one in operations:
         since = from_milliseconds(one.since)
         if one.state is OperationState.PAUSED and now - since >= timedelta(days=1):
-            title, page = f"Bulk action {one.id} is paused", address("operation", id=one.id)
-            detail = "Resume or abort it: what it is to revoke, or to give a new key, is not renewed until then."
+            title, page = f"Bulk operation {one.id} is paused", address("operation", id=one.id)
+            detail = (
+                "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
+            )
             yield Trouble(key=f"operation {one.id}", tone=Tone.WARN, title=title, detail=detail, since=since, page=page)
 
 
@@ -179,14 +182,14 @@ def _at(key: str, issuer: str, zone: str, found: Sequence[Case]) -> Trouble:
     first = causes[0]
     alike = sum(one.condition.code is first.condition.code for one in found)
     many = f"{alike:,} certificates" + f" in {zone}" * bool(zone) if alike > 1 else first.first.title
-    others = f", and {len(found) - alike:,} more with a problem" if len(found) > alike else ""
+    others = f", and {len(found) - alike:,} more with other problems" if len(found) > alike else ""
     told = [_in_words(one, issuer, alone=len(found) == 1) for one in causes[:_CAUSES]]
-    told += [f"Further causes: {len(causes) - _CAUSES}."] if len(causes) > _CAUSES else []
+    told += [f"Further causes, not listed here: {len(causes) - _CAUSES}."] if len(causes) > _CAUSES else []
     all_of_them = address("certificates", condition=first.condition.code, issuer=issuer)
     return Trouble(
         key=key,
         tone=first.condition.tone,
-        title=f"{many}: {_TITLES.get(first.condition.code, 'a problem')}{others}",
+        title=f"{many}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
         detail="\n\n".join(told),
         worse=max((at for one in found if (at := one.expired) is not None), default=None),
         page=of_certificate(first.first.about) if len(found) == 1 else all_of_them,
@@ -207,12 +210,12 @@ def _in_words(group: CaseGroup, issuer: str, *, alone: bool) -> str:
 
 _TITLES = {
     Code.EXPIRED: "expired",
-    Code.REVOKED: "revoked, since others may have the private key",
+    Code.REVOKED: "revoked because the private key may be compromised",
     Code.FAILING: "the renewal is failing",
     Code.LATE: "not renewed in time",
-    Code.KEY_DISCLOSED: "the private key was disclosed",
+    Code.KEY_DISCLOSED: "the private key was exposed",
     Code.NO_ISSUER: "the issuer is not configured",
-    Code.WAITING: "the renewal is held up",
+    Code.WAITING: "the renewal is delayed",
     Code.UNKNOWN: "no expiry date",
 }
 
@@ -237,12 +240,12 @@ def _stands_in(other: Token, token: Token, used: datetime | None) -> bool:
 
 def _remedy(token: Token, clients: Collection[str]) -> str:
     if token.renewal is None and clients:
-        return "Once it is replaced, ACME clients go on with the accounts that they have. Programs need its new secret."
+        return "Rotate the token on the Tokens page. ACME clients keep their accounts; API clients need the new secret."
     if token.renewal is None:
-        return "It needs a new one."
+        return "Rotate the token on the Tokens page, and give the new secret to the clients that use it."
     if token.expires == token.renewal.until or not token.renewal.until:
-        return "Its holder may renew it again after a click on 'Renewable for a year' under Change, on the page Tokens."
-    return "An agent renews it by itself while it runs. Anything else needs a new one."
+        return "The token has reached its maximum lifetime. Extend that lifetime on the Tokens page."
+    return "A running agent renews its token automatically. For any other client, rotate the token on the Tokens page."
 
 
 def of_nodes(told: Iterable[tuple[str, Sequence[Trouble]]]) -> Iterator[Trouble]:

@@ -59,7 +59,7 @@ def _alert(host_key: str, issuer: str, hosts: Sequence[str], expires_at: datetim
         "host CRL",
         issuer,
         listed(hosts),
-        why=f"{subject} {expiry}. From then on, services that use it refuse all clients",
+        why=f"{subject} {expiry}. Services with an expired CRL reject all client certificates",
         tone=Tone.BAD if expired else Tone.WARN,
         by=expires_at,
         worse=expires_at if expired else None,

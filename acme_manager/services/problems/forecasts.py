@@ -88,21 +88,23 @@ class Forecasts:
         if found := next((one for one in known if one.key == key), None):
             return found
         if outage.host:
-            title = f"The agent on {outage.host} is silent, or a service there has an old certificate"
+            title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
             if self.state.certificates.get(outage.certificate) is None:
-                title = f"{outage.host} serves it, but this server lacks it"
+                title = f"{outage.host} serves a certificate that this server no longer has"
             return Trouble(key=key, tone=Tone.WARN, title=title, page=address("hosts", q=outage.host))
         if key in ENDING or key.startswith(EXPIRY):
             return known_trouble(key, key, key.removeprefix(EXPIRY), tone=Tone.GOOD)
         if key.startswith(TOKEN):
-            title = "A token that fetches it ends"
-            return Trouble(key=key, tone=Tone.GOOD, title=title, detail="Replace it before.", page="tokens")
+            title = "A token that downloads the certificate will expire"
+            detail = "Rotate the token before it expires."
+            return Trouble(key=key, tone=Tone.GOOD, title=title, detail=detail, page="tokens")
         if key.startswith(LIMITS):
-            title = f"More renewals at {key.removeprefix(LIMITS)} are due than its rate limits allow in time"
-            detail = f"The issuer needs a `fallback`, or higher `limits` if the CA allows them, {IN_FILE}."
+            title = f"The rate limits of {key.removeprefix(LIMITS)} don't allow all certificates to be renewed in time"
+            detail = f"Give the issuer a `fallback` CA, or higher `limits` if the CA allows them, {IN_FILE}."
             return Trouble(key=key, tone=Tone.WARN, title=title, detail=detail, page="issuers")
         if key:
-            title, detail = "This server can't renew it at the moment", "The home page of its administrators says why."
+            title = "This server can't renew the certificate at the moment"
+            detail = "Contact your administrator, who can see the cause on the Overview page."
             return Trouble(key=key, tone=Tone.WARN, title=title, detail=detail)
         said = (await self.catalogue.entry(CertificateId.from_key(outage.certificate))).condition
         page = of_certificate(CertificateId.from_key(outage.certificate))

@@ -189,6 +189,7 @@ def without_names(sentence: str, names: Iterable[str]) -> str:
 
 SILENT, UNSEEN = "silent", "not verified"  # find these hosts on their page
 _SOURCES = 10
+_REVIEW_DISCOVERED = "On the Discovery page, replace each with a managed certificate, or ignore it."
 _REASONS = 3  # in one problem; their page has all
 
 
@@ -230,12 +231,13 @@ def _behind(hosts: Sequence[Host], forecast: Forecast) -> Trouble:
     names = listed(host.name for host in hosts)
     shown = (one.installed.served for host in hosts for one in host.wrong)
     reasons = list(dict.fromkeys(served.why.rstrip(".") for served in shown if served is not None and served.why))
-    reported = f"Reported: {'; '.join(reasons[:_REASONS])}. " if reasons else ""
+    certificates = listed(one.title for one in first.wrong)
+    reported = f"The agent reports: {'; '.join(reasons[:_REASONS])}. " if reasons else ""
     return Trouble(
         key=first.trouble if alone else f"hosts with {first.wrong[0].id.key}",
         tone=worst(one.tone for host in hosts for one in host.wrong),
         title=f"{names} {does} {what}",
-        detail=f"{listed(one.title for one in first.wrong)}. {reported}{advice_on({one.use for one in first.wrong})}",
+        detail=f"Affected: {certificates}. {reported}{advice_on({one.use for one in first.wrong})}",
         by=forecast.by(one.trouble for one in hosts),
         page=_page(first.name if alone else first.wrong[0].title),
         cause=" ".join(f"{one.use} {one.id.key}" for one in first.wrong),
@@ -276,10 +278,12 @@ def strangers(news: News, now: datetime) -> Iterator[Trouble]:
     Each day has its own, or each week: so people hear of what comes later, and nobody is told that a day is over.
     """
     at, today = now.timestamp(), now.replace(hour=0, minute=0, second=0, microsecond=0)
-    for found, days, what in (
-        (news.new, 1, "unknown {} for your domains since yesterday"),
-        ([one for one in news.ending if one.about.ends > at], 7, "{} seen elsewhere will end soon"),
-        ([one for one in news.ending if one.about.ends <= at and one.served], 7, "expired {} still served elsewhere"),
+    expiring = [one for one in news.ending if one.about.ends > at]
+    expired = [one for one in news.ending if one.about.ends <= at and one.served]
+    for found, days, key, title in (  # the keys are stored with sent notifications, so they must not change
+        (news.new, 1, "unknown {} for your domains since yesterday", "unmanaged {} discovered since yesterday"),
+        (expiring, 7, "{} seen elsewhere will end soon", "discovered {} will expire soon"),
+        (expired, 7, "expired {} still served elsewhere", "discovered {} expired but still being served"),
     ):
         if found:
             day = today - timedelta(days=today.weekday() if days > 1 else 0)
@@ -291,10 +295,10 @@ def strangers(news: News, now: datetime) -> Iterator[Trouble]:
             # Those with few come first: somebody's flood must not hide them.
             told = sorted(sources.items(), key=lambda it: len(it[1]))[:_SOURCES]
             yield Trouble(
-                key=f"{what} {day:%Y-%m-%d}",
+                key=f"{key} {day:%Y-%m-%d}",
                 tone=Tone.WARN,
-                title=f"{len(found):,} {what.format('certificate' if len(found) == 1 else 'certificates')}",
-                detail=" ".join(f"Seen by {by}: {listed(names)}." for by, names in told),
+                title=f"{len(found):,} {title.format('certificate' if len(found) == 1 else 'certificates')}",
+                detail=" ".join((*(f"Found by {by}: {listed(names)}." for by, names in told), _REVIEW_DISCOVERED)),
                 until=day + timedelta(days=days),
                 page="findings",
             )

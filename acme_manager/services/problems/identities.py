@@ -36,7 +36,7 @@ def identity_alerts(report: IdentityReport) -> Iterator[Trouble]:
             key="identities",
             tone=Tone.BAD,
             title=entry.about(f"{unlisted:,} more certificates"),
-            detail=f"The leader's log lists all of them: `{command}`. {entry.standing}",
+            detail=f"The leader's log lists all affected certificates: `{command}`. {entry.standing}",
             cause="identities",
             runbook_key="identities",
         )

@@ -40,7 +40,7 @@ from acme_manager.storage.embedded.decisions import CLUSTER, is_about
 from acme_manager.warned import Warned
 
 LEADER = "leader"  # the key of the problem that nobody leads
-_READ_ONLY = "Certificates can be fetched without a leader, but none is requested, renewed or changed."
+_READ_ONLY = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
 PLAIN = "plain callers"  # the key of a problem that people know about, as they are mending it
 
 
@@ -98,8 +98,8 @@ def _store(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
     wrong = around.health.latest.get("storage")
     if wrong:
         detail = (
-            f"{_sentence(wrong)} Until it is back, no certificate can be stored, and only those can be fetched that "
-            "this node has in memory. Private keys made by the server are only there."
+            f"{_sentence(wrong)} Until storage works again, no certificate can be saved, and server-generated private "
+            "keys can't be downloaded. Only certificates in this node's memory can be downloaded."
         )
         denial = around.storage_denial()
         runbook_key = denial.runbook_key if denial else "storage"
@@ -155,7 +155,7 @@ def _members(around: Surroundings) -> Iterator[Trouble]:
             key, name = f"storage of {member['name']}", f"Node {member['name']}"
             yield known_trouble(key, "wrong storage", name, why=member["trouble"], tone=Tone.BAD, page="cluster")
         if member.get("state") == "Unhealthy":
-            key, detail = f"node {member['name']}", storage and f"For the storage, {storage}"
+            key, detail = f"node {member['name']}", storage and f"Embedded storage reports: {storage}"
             yield known_trouble(key, "node", member["name"], why=detail, since=member.get("heartbeat"), page="cluster")
     there = {member["name"] for member in members}
     if gone := [name for name in around.cluster.statistics().get("voters", ()) if name not in there]:
@@ -169,7 +169,7 @@ def _leads_elsewhere(around: Surroundings) -> bool:
 
 def _dependencies(around: Surroundings) -> Iterator[Trouble]:
     if _leads_elsewhere(around):
-        detail = f"{_sentence(around.cluster.why_not())} Requests that change something fail at this node."
+        detail = f"{_sentence(around.cluster.why_not())} Write requests to this node fail."
         yield known_trouble("leader elsewhere", "forwarding", why=detail, page="cluster")
     for part, wrong in around.dependencies.all().items():
         if wrong and wrong != _storage_without(around):
@@ -180,7 +180,7 @@ def _workers(around: Surroundings) -> Iterator[Trouble]:
     now, led = around.clock.now(), around.cluster.leader() is not None
     for one in around.worker_runs.all():
         if one.error or (one.late(now) and (led or not one.leader_only)):
-            why, since = (one.error, one.succeeded) if one.error else ("It should have run again by now", one.ended)
+            why, since = (one.error, one.succeeded) if one.error else ("Its next run is overdue", one.ended)
             yield known_trouble(
                 f"worker {one.worker}", "worker", one.title, one.node, why=why, since=since, page="cluster"
             )
@@ -189,7 +189,7 @@ def _workers(around: Surroundings) -> Iterator[Trouble]:
 def _backup(around: Surroundings) -> Iterator[Trouble]:
     note = around.backup.note
     if note is not None and note.late(around.clock.now()):
-        why = "None was made in time" if note.last else "None has succeeded yet"
+        why = "The scheduled backup is overdue" if note.last else "No backup has succeeded yet"
         yield known_trouble("backup", "backup", why=why, since=note.last)
 
 
@@ -200,7 +200,7 @@ def _windows(around: Surroundings) -> Iterator[Trouble]:
                 f"windows of {name}",
                 "windows",
                 name,
-                why=f"So far, this is known of {moved.number:,}",
+                why=f"Certificates affected so far: {moved.number:,}",
                 since=datetime.fromtimestamp(moved.many_since, UTC),
                 page=address("operation-new", kind="replace", ari="on", issuers=name),
                 action="Replace now",
@@ -224,8 +224,9 @@ def _plain_http(around: Surroundings) -> Iterator[Trouble]:
 
 def _callers(around: Surroundings) -> Iterator[Trouble]:
     if (found := around.plain.callers()) or around.plain.is_left_over:
-        rare = "Nobody has come so for a day. Think of what comes weekly or monthly, like a script that fetches files"
-        yield known_trouble(PLAIN, "plain callers", why=f"So come {listed(found)}" if found else rare)
+        rare = "No client has used plain HTTP for a day. Also check jobs that run only weekly or monthly"
+        why = f"These clients use plain HTTP: {listed(found)}" if found else rare
+        yield known_trouble(PLAIN, "plain callers", why=why)
 
 
 def _logs(around: Surroundings) -> Iterator[Trouble]:
@@ -254,7 +255,7 @@ def _budgets(budgets: Mapping[str, IssuerBudget]) -> Iterator[Trouble]:
 def _full(budget: IssuerBudget) -> Iterator[tuple[str, datetime | None]]:
     for pause in budget.pauses:
         if not pause.about:
-            yield "The CA has asked us to stop ordering.", pause.until
+            yield "The CA has asked this server to pause its orders.", pause.until
     for kind in (LimitKind.ORDERS, LimitKind.DOMAIN):
         empty = [level for level in budget.levels if level.kind is kind and not level.left]
         limit = budget.limits.of(kind)

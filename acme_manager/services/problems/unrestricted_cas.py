@@ -24,7 +24,7 @@ def unrestricted_ca_alerts(base: Base) -> Iterator[Trouble]:
         entrances = _issuers_leading_to(issuer, issuers)
         tokens = [token for token in unlimited if any(_may_use(base, token, name) for name in entrances)]
         if tokens:
-            details = f"These tokens are not limited to certain names: {listed(sorted(map(_describe, tokens)))}"
+            details = f"These tokens are not limited to specific names: {listed(sorted(map(_describe, tokens)))}"
             yield known_trouble(f"unrestricted CA {issuer}", "unrestricted CA", issuer, why=details, page="tokens")
 
 

@@ -40,7 +40,7 @@ async def test_each_cause_has_one_message_through_a_killed_leader(tmp_path: Path
 
             with case("it is over"):
                 cluster.to_ca.heal()
-                expected |= {f"Solved: {title}": 1 for title in DOWN}
+                expected |= {f"Resolved: {title}": 1 for title in DOWN}
                 await eventually(all_told)
 
 
@@ -51,7 +51,7 @@ async def test_without_storage_one_node_says_that_nobody_leads(tmp_path: Path) -
 
         async def all_over() -> bool:  # there may have been no leader for more than a second at the start
             titles = [title for title, _ in box.posts]
-            return titles.count(title) == titles.count(f"Solved: {title}")
+            return titles.count(title) == titles.count(f"Resolved: {title}")
 
         await eventually(all_over)
         before = len(box.posts)
@@ -66,4 +66,4 @@ async def test_without_storage_one_node_says_that_nobody_leads(tmp_path: Path) -
         assert said == title
         await cluster.bao.unseal()
         await eventually(all_over)
-        assert box.posts[before + 1 :] == [(f"Solved: {title}", f"{id}-over")]
+        assert box.posts[before + 1 :] == [(f"Resolved: {title}", f"{id}-over")]

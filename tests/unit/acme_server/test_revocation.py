@@ -226,9 +226,9 @@ class Case:
 @pytest.mark.parametrize(
     "case",
     [
-        Case(made="server", advice="Renew it"),
-        Case(made="host", advice="Create a new key on its host"),
-        Case(made="client", advice="Have its ACME client order another"),
+        Case(made="server", advice="Renew the certificate"),
+        Case(made="host", advice="If an agent manages the key, it generates a new key"),
+        Case(made="client", advice="Make the ACME client order a new certificate"),
     ],
     ids=lambda case: case.made,
 )

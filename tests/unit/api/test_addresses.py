@@ -104,4 +104,4 @@ async def test_a_proxy_that_leaves_the_path_in_is_named_as_the_cause(path: str) 
     async with open_server() as server, server.client() as client:
         told = (await client.get(path, headers=PROXIED[0])).json()
         assert (told["status"], told["type"]) == (404, "/problems/no-such-page")
-        assert "has to remove that path" in told["detail"]
+        assert "must strip the prefix" in told["detail"]

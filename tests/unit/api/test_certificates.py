@@ -232,7 +232,7 @@ async def test_the_token_of_the_original_s_own_tests_is_good_here() -> None:
         (b"[]", "must be a JSON object, not a list"),
         (b'{"days": "3"}', "'days' must be a whole number, not a string"),
         (b"{}", "missing 'issuer' and/or 'domain' parameter"),
-        (b'{"issuer": "test", "domian": "example.com"}', "parameter (fields that are not known were ignored: domian)"),
+        (b'{"issuer": "test", "domian": "example.com"}', "parameter (unknown fields were ignored: domian)"),
         (b'{"domain": "example.com", "issuer": "x"}', "invalid issuer 'x' must be one of ["),
         (b'{"domain": "exa mple.com", "issuer": "test"}', "invalid 'domain' parameter"),
     ],

@@ -160,7 +160,7 @@ async def test_a_renewal_worker_that_fails_counts_and_so_does_a_ca_that_wants_no
     with pytest.raises(IssuerUnavailable), api.services.worker_runs.noted("renewal", 60, leader_only=True):
         raise IssuerUnavailable("no")
     assert (await forecast(api))["reason"] == "The renewal worker is failing on alone"
-    assert (await forecast(api, api.token()))["reason"] == "This server can't renew it at the moment"
+    assert (await forecast(api, api.token()))["reason"] == "This server can't renew the certificate at the moment"
 
 
 async def test_renewals_that_wait_for_a_rate_limit_for_too_long_count_for_each_owner_of_one(api: Api) -> None:
@@ -174,7 +174,10 @@ async def test_renewals_that_wait_for_a_rate_limit_for_too_long_count_for_each_o
 
     limit(new_orders=Limit(7, 7 * DAY.total_seconds()))
     found = await forecast(api)
-    assert (found["until"], found["reason"]) == (30, "More renewals at test are due than its rate limits allow in time")
+    assert (found["until"], found["reason"]) == (
+        30,
+        "The rate limits of test don't allow all certificates to be renewed in time",
+    )
     found = await forecast(api, api.token())
     assert (found["until"], found["certificate"]["domain"]) == (31, "last.example")
     limit(new_orders=Limit(14, 7 * DAY.total_seconds()))

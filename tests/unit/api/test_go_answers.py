@@ -111,9 +111,9 @@ MEANT: Mapping[str, Mapping[str, str]] = {
     "an address without anything is told in our words": {
         "page /api/v1/none": "404 There is nothing at this address",
         "page /none": "404 There is nothing at this address",
-        "a path with a slash at the end": "404 There is nothing at this address, which ends with a slash",
+        "a path with a slash at the end": "404 There is nothing at this address: remove the trailing slash, or add the missing last part of the path",
     },
-    "a wrong method is told the right ones": {"PATCH": "405 This address does not support that method"},
+    "a wrong method is told the right ones": {"PATCH": "405 This URL does not support the HTTP method"},
     "repeated slashes mean one, without a redirect": {"two slashes": "200 application/json, 7 entries"},
 }
 """Our answers that differ on purpose, by the reason."""

@@ -77,7 +77,7 @@ async def test_a_connection_without_tls_does_not_outlast_the_time_in_which_both_
         await read_head(stream)
         tls.turn(on=True, admits_plain=False)
         await stream.send_all(HEALTH)
-        assert b"speaks https" in await stream.receive_some()
+        assert b"requires HTTPS" in await stream.receive_some()
 
 
 async def test_another_node_that_does_not_know_yet_is_told_to_ask_again() -> None:
@@ -104,7 +104,7 @@ async def test_where_only_tls_is_served_browsers_are_led_there_and_programs_told
             for request in programs:
                 answer = await client.request(**request)
                 assert (answer.status_code, answer.json()["type"]) == (400, "/problems/needs-tls"), request
-                assert "use https:// in the address, also in the settings of a proxy" in answer.json()["detail"]
+                assert "use https:// in the URL, also in the settings of any reverse proxy" in answer.json()["detail"]
                 assert answer.headers["Connection"] == "close"
             challenge = await client.get("/.well-known/acme-challenge/x")  # CAs come without TLS
             assert challenge.json()["type"] == "/problems/challenge-not-found"

@@ -165,7 +165,7 @@ async def test_what_was_stored_before_is_shown_without_its_key_and_marked() -> N
         web = "owner=alice&issuer=test&domain=web.example.com"
         page = await alice.get(f"certificate?{web}")
         assert "Key exposed" in page.root.one("h1").text
-        assert "Create a new key on its host" in page.said
+        assert "generate a new key on the host" in page.said
         assert (
             "Use a new CSR"
             in (await alice.get("certificate-update?owner=alice&issuer=test&domain=web.example.com")).text

@@ -129,20 +129,36 @@ def test_the_most_urgent_is_said(
 @pytest.mark.parametrize(
     ("changes", "now", "sentence"),
     [
-        ({}, EARLY, "It is served. It will be renewed automatically."),
-        ({"hosts": {}}, EARLY, "Nobody has seen it served within the last day. It will be renewed automatically."),
-        ({"client": True}, EARLY, "It is served. Its ACME client renews it."),
-        ({"client": True, "hosts": {}}, EARLY, "Its ACME client renews it."),
+        ({}, EARLY, "The certificate is deployed. It will be renewed automatically."),
+        (
+            {"hosts": {}},
+            EARLY,
+            "No agent has verified in the last 24 hours that the certificate is being served. It will be renewed automatically.",
+        ),
+        ({"client": True}, EARLY, "The certificate is deployed. An ACME client renews this certificate."),
+        ({"client": True, "hosts": {}}, EARLY, "An ACME client renews this certificate."),
         ({}, DUE, "The renewal is due and about to start."),
-        ({"client": True}, DUE, "The renewal is due: its ACME client renews it in one of its next runs."),
-        ({"hosts": {HostUse.NOT_INSTALLED: "a"}}, ISSUED, "It is on its way to a, until 2026-09-01 01:00 UTC."),
-        ({"hosts": {HostUse.INSTALLED: "a"}}, ISSUED, "Its hosts have until 2026-09-01 01:00 UTC to serve it."),
-        ({"hosts": {HostUse.OLD_SERVED: "a"}}, EARLY, "The old one is served by a."),
-        ({"hosts": {HostUse.NOT_SERVED: "b"}}, EARLY, "It is not served by b."),
+        (
+            {"client": True},
+            DUE,
+            "The renewal is due. The ACME client should renew the certificate at one of its next runs.",
+        ),
+        (
+            {"hosts": {HostUse.NOT_INSTALLED: "a"}},
+            ISSUED,
+            "The certificate is being deployed to a. This should finish by 2026-09-01 01:00 UTC.",
+        ),
+        (
+            {"hosts": {HostUse.INSTALLED: "a"}},
+            ISSUED,
+            "The certificate is being deployed to its hosts. This should finish by 2026-09-01 01:00 UTC.",
+        ),
+        ({"hosts": {HostUse.OLD_SERVED: "a"}}, EARLY, "The previous certificate is still served by a."),
+        ({"hosts": {HostUse.NOT_SERVED: "b"}}, EARLY, "The certificate is not served by b."),
         (
             {"hosts": {HostUse.OLD_SERVED: "a", HostUse.NOT_SERVED: "b"}},
             EARLY,
-            "The old one is served by a. It is not served by b.",
+            "The previous certificate is still served by a. The certificate is not served by b.",
         ),
         ({"attempt": attempt("running", EARLY)}, EARLY, "An order is in progress (requested)."),
         ({"attempt": attempt("running", EARLY, reason="renewal")}, EARLY, "An order is in progress (renewal)."),
@@ -150,7 +166,7 @@ def test_the_most_urgent_is_said(
         (
             {"renewal": replace(DNS, failures=0, waits_for="1 per 7d")},
             DUE,
-            "It is waiting for a rate limit of the CA: 1 per 7d. The renewal could not be attempted: no such name",
+            "The renewal is waiting for a CA rate limit: 1 per 7d. The renewal could not be attempted: no such name",
         ),
     ],
 )
@@ -159,7 +175,7 @@ def test_people_read_what_is_going_on(changes: dict[str, Any], now: datetime, se
 
 
 def test_a_host_that_made_a_disclosed_key_makes_another_and_the_old_certificate_is_revoked_once() -> None:
-    for revoked, words in ((False, "paste the new CSR, and have the old one revoked. If"), (True, "new CSR. If")):
+    for revoked, words in ((False, "and choose to revoke the previous"), (True, "paste the new CSR.")):
         assert words in condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
 
 
@@ -178,17 +194,17 @@ def test_a_failing_renewal_says_what_helps_and_when_it_is_tried_again() -> None:
 
 def test_what_has_expired_says_so_first_and_then_why() -> None:
     for changes, remedy, sentence in (
-        ({"renewal": DNS}, Remedy.DNS, "It has expired. The renewal is failing: no such name"),
+        ({"renewal": DNS}, Remedy.DNS, "The certificate has expired. The renewal is failing: no such name"),
         (
             {"configured": False},
             Remedy.ISSUER,
-            "It has expired. The issuer 'le' is not configured, so the certificate will not be renewed.",
+            "The certificate has expired. The issuer 'le' is not configured, so the certificate will not be renewed.",
         ),
-        ({}, Remedy.RENEW, "It has expired."),
+        ({}, Remedy.RENEW, "The certificate has expired."),
         (
             {"renewal": WAITS},
             Remedy.NONE,
-            f"It has expired. {condition(replace(HEALTHY, renewal=WAITS), OVER).sentence}",
+            f"The certificate has expired. {condition(replace(HEALTHY, renewal=WAITS), OVER).sentence}",
         ),
     ):
         said = condition(replace(HEALTHY, **changes), LIFE.end)

@@ -76,8 +76,8 @@ def test_who_is_away_gets_what_is_missing_and_the_others_get_nothing_twice() -> 
     assert one.look("a", "b", joe=SILENT, later=1) == [("ann", "b")]
     assert one.look("a", "b", "c", later=1) == [("ann", "c")]  # he is left alone for a moment
     assert one.look("a", "b", "c") == [("joe", "a"), ("joe", "b"), ("joe", "c")]
-    assert one.look("b", "c", joe=SILENT) == [("ann", "Solved: a")]
-    assert one.look("b", "c") == [("joe", "Solved: a")]
+    assert one.look("b", "c", joe=SILENT) == [("ann", "Resolved: a")]
+    assert one.look("b", "c") == [("joe", "Resolved: a")]
     assert one.look("b", "c", later=DAY / 2) == []
     assert not one.ledger.apart
 
@@ -118,7 +118,7 @@ def test_what_a_ledger_has_about_one_problem_is_without_the_others() -> None:
 def test_what_is_over_before_somebody_could_be_told_is_not_told() -> None:
     one = Receiver()
     one.look("a", joe=SILENT)
-    assert one.look(joe=SILENT) == [("ann", "Solved: a")]
+    assert one.look(joe=SILENT) == [("ann", "Resolved: a")]
     assert one.look(later=DAY / 2) == []
     one.look("a", joe=SILENT)
     one.look(joe=SILENT)
@@ -133,7 +133,7 @@ def test_a_message_that_may_have_arrived_is_repeated_a_few_times() -> None:
     assert one.got == [("ann", "a"), *[("joe", "a")] * 5]
     assert one.look("a", joe=late, later=DAY) == []
     alone = Receiver()
-    for there, title in (["a"], "a"), ([], "Solved: a"):
+    for there, title in (["a"], "a"), ([], "Resolved: a"):
         for _ in range(1000):
             alone.look(*there, ann=False, joe=SILENT)
         assert 15 < alone.ledger.attempts["a"].number < 30  # every hour, without end
@@ -144,13 +144,13 @@ def test_a_message_that_may_have_arrived_is_repeated_a_few_times() -> None:
 def test_an_incident_ends_when_all_that_its_message_told_of_is_over() -> None:
     many = [f"problem {number}" for number in range(12)]
     one = Receiver(incidents=True)
-    assert one.look(*many) == [("ann", "12 new problems"), ("joe", "12 new problems")]
+    assert one.look(*many) == [("ann", "12 new alerts"), ("joe", "12 new alerts")]
     assert one.look(*many[:1]) == []
     (begun,) = {told.within for told in one.ledger.problems.values()}
     there = advance(one.ledger, {}, one.now + 1, 0.0)
     (over,) = due(there, {}, one.now + 2, 0.0, incidents=True)
     assert over.id == f"{begun}-over"
-    assert one.look() == [("ann", "Solved: problem 0, and 11 more"), ("joe", "Solved: problem 0, and 11 more")]
+    assert one.look() == [("ann", "Resolved: problem 0, and 11 more"), ("joe", "Resolved: problem 0, and 11 more")]
 
 
 def test_a_digest_reaches_those_who_were_away() -> None:

@@ -72,7 +72,7 @@ def test_a_problem_that_is_known_to_have_lasted_is_told_at_once() -> None:
     ((_, number, message),) = told("x", since=since)
     assert number == 0
     assert len([*told("xxx", urgent=True, worse=since)]) == 1
-    assert "Since 24 Nov 2026 11:00 UTC." in message.text
+    assert "Active since 24 Nov 2026 11:00 UTC." in message.text
 
 
 def test_whoever_knows_of_a_problem_hears_of_each_certificate_that_expires_because_of_it() -> None:
@@ -99,8 +99,8 @@ def test_whoever_knows_of_a_problem_hears_of_each_certificate_that_expires_becau
     assert len({one.id.partition("-")[0] for one in (first, second, third)}) == 1
     gone = advance(ledger, {}, START + 40 * MINUTE, PATIENCE)
     (over,) = due(gone, {}, START + 40 * 60 * MINUTE, PATIENCE)
-    assert (over.id, over.title) == (first.id + "-over", "Solved: 3 have expired")
-    assert ["visitors notice it on" in one.text for one in (first, second)] == [True, False]
+    assert (over.id, over.title) == (first.id + "-over", "Resolved: 3 have expired")
+    assert ["clients will get TLS errors from" in one.text for one in (first, second)] == [True, False]
     ledger, _ = seen(Ledger(), 0)
     ledger, _ = seen(ledger, 5, 4)
     ledger, told = seen(ledger, 15, 4)
@@ -133,23 +133,26 @@ def test_a_message_says_what_why_since_when_and_where() -> None:
     (message,) = due(ledger, troubles, START, 0.0, "https://acme.example.com")
     assert message.title == "Issuer le is down"
     assert message.text == (
-        "Refused.\n\nSince 24 Nov 2026 12:00 UTC. "
-        "If nobody does anything, visitors notice it on 28 Nov 2026 14:00 UTC.\n\n"
+        "Refused.\n\nActive since 24 Nov 2026 12:00 UTC. "
+        "Unless this is fixed, clients will get TLS errors from 28 Nov 2026 14:00 UTC.\n\n"
         "Details: https://acme.example.com/ui/issuers\n\n"
-        f"Message {message.id}"
+        f"Notification ID: {message.id}"
     )
 
 
 @pytest.mark.parametrize(
     ("dismissed", "title", "text"),
-    [(False, "Solved", "This problem is over"), (True, "Dismissed", "Nobody watches this any more")],
+    [
+        (False, "Resolved", "This alert is resolved"),
+        (True, "Dismissed", "This alert was dismissed, and is no longer monitored"),
+    ],
 )
 def test_an_end_is_told_as_what_it_is_with_its_times(dismissed: bool, title: str, text: str) -> None:
     *_, (ledger, _, _) = told("xxxx")
     ledger = advance(ledger, {}, START + 30 * MINUTE, PATIENCE)
     (message,) = due(ledger, {}, START + 90 * MINUTE, PATIENCE, dismissed=lambda _key: dismissed)
     assert message.title == f"{title}: Issuer le is down"
-    assert message.text.startswith(f"{text}. It lasted from 24 Nov 2026 12:00 UTC to 24 Nov 2026 12:30 UTC.")
+    assert message.text.startswith(f"{text}. It was active from 24 Nov 2026 12:00 UTC to 24 Nov 2026 12:30 UTC.")
 
 
 def test_problems_with_one_cause_are_one_message() -> None:
@@ -158,9 +161,9 @@ def test_problems_with_one_cause_are_one_message() -> None:
     troubles["d"] = trouble("d")
     ledger = advance(Ledger(), troubles, START, 0.0)
     message, other = due(ledger, troubles, START, 0.0)
-    assert (message.title, message.about) == ("a fails, and 2 more for the same reason", ["a", "b", "c"])
+    assert (message.title, message.about) == ("a fails, and 2 more with the same cause", ["a", "b", "c"])
     assert message.tone is Tone.WARN
-    assert "\n\nFor the same reason:\n- b fails\n- c fails\n\nMessage " in message.text
+    assert "\n\nAlerts with the same cause:\n- b fails\n- c fails\n\nNotification ID: " in message.text
     assert other.about == ("d",)
     assert due(arrived(ledger, message, START), troubles, START, 0.0) == [other]
 
@@ -170,7 +173,7 @@ def test_many_problems_at_once_are_one_message() -> None:
     troubles["7"] = replace(troubles["7"], tone=Tone.GOOD)
     ledger = advance(Ledger(), troubles, START, 0.0)
     (message,) = due(ledger, troubles, START, 0.0)
-    assert (message.title, message.tone) == ("200 new problems", Tone.WARN)
+    assert (message.title, message.tone) == ("200 new alerts", Tone.WARN)
     assert "- Problem 49\n- and 150 more\n" in message.text
     some = dict(list(troubles.items())[:50])
     assert "more" not in due(advance(Ledger(), some, START, 0.0), some, START, 0.0)[0].text
@@ -178,7 +181,7 @@ def test_many_problems_at_once_are_one_message() -> None:
     assert "- Problem 50\n- and 149 more\n" in due(ledger, same, START, 0.0)[0].text
     ledger = advance(arrived(ledger, message, START), {}, START, 0.0)
     (message,) = due(ledger, {}, START, 0.0)
-    assert (message.title, message.kind) == ("200 problems are over", "solved")
+    assert (message.title, message.kind) == ("200 alerts resolved", "solved")
 
 
 def test_a_ledger_has_the_worst_of_very_many_problems_and_keeps_them() -> None:
@@ -257,8 +260,8 @@ def test_a_link_says_what_to_do_or_where_it_leads() -> None:
 
 def test_a_test_message_says_that_it_is_one() -> None:
     message = trial(START, "acme.example.com")
-    assert (message.kind, message.title) == ("test", "This is a test")
-    assert message.text.startswith("acme.example.com can reach you.")
+    assert (message.kind, message.title) == ("test", "Test notification")
+    assert message.text.startswith("Notifications from acme.example.com work.")
 
 
 def test_a_digest_that_was_sent_by_a_clock_that_was_ahead_replaces_no_other() -> None:

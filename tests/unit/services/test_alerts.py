@@ -58,7 +58,7 @@ async def test_only_what_has_expired_is_said_to_have_expired() -> None:
                 await failing(world, name)
             first = world.state.certificates.records()[0]
             world.state.publish(replace(first, expires=format_time(NOW - timedelta(hours=1))))
-            title = f"{first.domain}: expired, and 2 more with a problem"
+            title = f"{first.domain}: expired, and 2 more with other problems"
             assert await told(world) == {"certificates renewal test shop.test": title}
 
 
@@ -104,7 +104,7 @@ async def test_a_token_that_runs_out_needs_nobody_once_there_is_another() -> Non
         with world.services.catalogue.following(), world.services.reports.following():
             soon, late = (format_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
-            assert await told(world) == {"token old": "A token of alice runs out on 29 Nov 2026"}
+            assert await told(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
             found = world.services.alerts.of(await world.services.alerts.look(), None)
             assert "Kim's laptop (token old) is refused then" in found["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
@@ -139,4 +139,4 @@ async def test_a_bulk_action_that_somebody_has_paused_and_forgotten_is_told() ->
             clock.at += timedelta(days=60)
             [held] = world.state.certificates.records()
             assert world.services.plans.plan(held, clock.now()) is None, "it is renewed"
-            assert (await told(world))["operation 1"] == "Bulk action 1 is paused"
+            assert (await told(world))["operation 1"] == "Bulk operation 1 is paused"

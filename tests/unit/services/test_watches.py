@@ -55,7 +55,7 @@ async def test_an_address_without_a_node_is_told_after_a_day(autojump_clock: tri
     look = partial(absent_members, settings_with(common), ring, Lasting(ABSENT))
     assert await look() == {}
     await trio.sleep(ABSENT)
-    assert await look() == {"members": "no node has been at 10.0.0.3 for a day"}
+    assert await look() == {"members": "no node has been running at 10.0.0.3 for a day"}
     ring.addresses = (*ring.addresses, "10.0.0.3:7946")  # it has come back
     assert await look() == {}
     ring.addresses = ring.addresses[:2]
@@ -104,7 +104,7 @@ async def test_people_hear_which_issuers_differ_once_a_change_has_had_time_to_re
         assert said == "new, newer: missing on c"
         await trio.sleep(ROLLOUT / 2)
         said = (await look())["issuers"] or ""
-        assert said == "corp: one CA on a, c, another on b; new, newer: missing on c"
+        assert said == "corp: points to one CA on a, c, and to another CA on b; new, newer: missing on c"
         await services.dependencies.look(look)
         (trouble,) = (one for one in own_troubles(services.surroundings) if one.key == "issuers")
         assert trouble.title == "The nodes have different issuer configurations"
@@ -141,15 +141,15 @@ async def test_a_secret_id_that_ends_soon_is_a_part_and_any_other_is_none() -> N
         return SecretIdLife((NOW - timedelta(days=90), NOW + timedelta(days=days)))
 
     assert await secret_id(partial(life, 60), FixedClock(), {}) == {}
-    assert await secret_id(partial(life, 5), FixedClock(), {}) == {"secret id": "it expires on 29 Nov 2026"}
+    assert await secret_id(partial(life, 5), FixedClock(), {}) == {"secret id": "the secret ID expires on 29 Nov 2026"}
     (expired,) = (await secret_id(partial(life, -1), FixedClock(), {})).values()
     assert expired is not None
-    assert expired.startswith("it expired on 23 Nov 2026")
+    assert expired.startswith("the secret ID expired on 23 Nov 2026")
     assert await secret_id(nothing, FixedClock(), {}) == {}
 
 
 @pytest.mark.parametrize(
-    ("logins", "said"), [(1000, ""), (math.inf, ""), (3, "3 more logins"), (0, "next login fails")]
+    ("logins", "said"), [(1000, ""), (math.inf, ""), (3, "3 more logins"), (0, "next login will fail")]
 )
 async def test_a_secret_id_is_a_part_once_it_can_not_be_used_often_any_more(logins: float, said: str) -> None:
     async def life() -> SecretIdLife:
@@ -234,13 +234,13 @@ async def test_people_are_told_which_clocks_differ_and_by_how_much(autojump_cloc
     [line] = lines
     assert (line["log_level"], line["jump"]) == ("warning", "12 months ahead")
     told = await site.look()
-    assert told == "it is 12 months ahead of storage's"
+    assert told == "this node's clock is 12 months ahead of the clock of storage"
     for _ in range(2):
         site.says("n2")
         site.says("n3")
         told = await site.look()
     assert told is not None
-    assert "ahead of storage's, and 12 months ahead of n2's" in told
+    assert "ahead of the clock of storage, and 12 months ahead of the clock of n2" in told
     site.clock.ahead = timedelta()
     await site.look()
     assert await site.look() is None
@@ -257,7 +257,7 @@ async def test_what_a_node_said_before_this_one_started_or_slept_is_not_compared
     site.says("n2", timedelta(days=29))
     assert await site.look() is None
     site.says("n2")
-    assert "29 days ahead of n2's" in (await site.look() or "")
+    assert "29 days ahead of the clock of n2" in (await site.look() or "")
 
 
 async def test_a_node_that_says_nothing_any_more_counts_no_longer(autojump_clock: MockClock) -> None:
@@ -265,7 +265,7 @@ async def test_a_node_that_says_nothing_any_more_counts_no_longer(autojump_clock
     for _ in range(2):
         site.says("n2", YEAR)
         told = await site.look()
-    assert "12 months behind n2's" in (told or "")
+    assert "12 months behind the clock of n2" in (told or "")
     await trio.sleep(200)
     assert await site.look() is None
     for nonsense in (b"", b"soon", b"9" * 40):
@@ -338,7 +338,9 @@ async def test_that_of_vault_is_told_before_everything_stops(tmp_path: Path) -> 
     watched, clock = watch(tmp_path, None, certificate("vault.test", NOW, NOW + 90 * DAY))
     assert await watched.look() == {}
     clock.at = NOW + 77 * DAY
-    told = "'vault.test' expires on 22 Feb 2027, and nothing can be stored or renewed without it"
+    told = (
+        "'vault.test' expires on 22 Feb 2027, and without this certificate of Vault, nothing can be stored or renewed"
+    )
     assert await watched.look() == {"expiry storage.vault.url": told}
 
 

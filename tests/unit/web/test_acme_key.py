@@ -107,7 +107,7 @@ async def test_whoever_has_a_token_of_acme_clients_hears_what_its_end_means_for_
             await client.certificate("www.example.com")
             state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # it was made long ago
             found = services.alerts.of(await services.alerts.look(), None)
-            assert "ACME clients go on" in found[f"token {token.id}"].detail
+            assert "ACME clients keep their accounts" in found[f"token {token.id}"].detail
             api = Api(world=house.world, services=services, app=house.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
             told = "renew until they register again. www.example.com"

@@ -150,13 +150,13 @@ async def test_what_was_removed_from_storage_by_hand_can_be_requested_again_or_d
             await world.certificates.renew(renewed, "due")
         (problem,) = wrong(await admin.get()).values()
         assert "0.example" in problem.text
-        assert "no longer in storage, although nobody has deleted it here" in problem.text
+        assert "missing from storage, but was not deleted through this server" in problem.text
         assert "Failed" not in problem.text
         again = next(one["href"] for one in problem.all("a") if one.text == "Request again")
         assert (await alice.get(again)).form("certificate-request").values["domain"] == "0.example"
         page = await admin.get(of_certificate(renewed))
         assert "0.example Removed" in page.root.one("h1").text
-        assert "restore its secret in storage" in page.text
+        assert "restore its secret in Vault" in page.text
 
         await world.reconciler.run_once()
         home = await admin.get()

@@ -171,9 +171,9 @@ async def test_it_is_told_to_choose_a_name_where_a_certificate_that_it_can_not_s
         headers = api.token(domains=("one.*",), limits_reading=True)
         answer = await api.client.post("/api/v1/certificate", json=ONE, headers=headers)
         assert (answer.status_code, (await answer.get_json())["type"]) == (409, "/problems/certificate-exists")
-        assert "give yours a 'name' of its own" in (await answer.get_json())["detail"]
+        assert "set a unique 'name'" in (await answer.get_json())["detail"]
         checked = await (await api.client.post("/api/v1/certificate/check", json=ONE, headers=headers)).get_json()
-        assert "give yours a 'name' of its own" in str(checked["findings"])
+        assert "set a unique 'name'" in str(checked["findings"])
         named = await api.client.post("/api/v1/certificate", json={**ONE, "name": "mine"}, headers=headers)
         assert named.status_code < 300
 

@@ -26,7 +26,7 @@ async def test_a_test_message_shows_what_has_become_of_it_and_no_address_is_show
             assert SECRET not in page.root.text
             page = await browser.submit(Form.read(page.id("receiver-1").one("form")))
             assert "The test message for hook was accepted" in page.root.text
-            assert [title for title, _ in box.posts] == ["This is a test"]
+            assert [title for title, _ in box.posts] == ["Test notification"]
             page = await browser.submit(Form.read(page.id("receiver-2").one("form")))
             assert "was not sent" in page.root.text
             assert "there is no connection to Vault" in page.root.text

@@ -152,7 +152,7 @@ async def test_a_short_token_raises_no_alarm_after_a_stop_of_all_nodes() -> None
         assert await told(again) == []
         clock.at += 3 * DAY
         assert sorted(one.title for one in await told(again)) == [
-            "A token of bob runs out on 3 Jan 2027",
+            "A token of bob expires on 3 Jan 2027",
             "A token of eve runs out on 4 Jan 2027",
         ]
         assert (await again.reconciler.run_once()).tokens_changed == []
@@ -170,4 +170,4 @@ async def test_a_host_that_does_not_renew_its_token_is_noticed_however_many_othe
         await world.tokens.renew(first)
         (problem,) = await told(world)
         assert late.id in problem.key
-        assert "An agent renews it by itself while it runs" in problem.detail
+        assert "A running agent renews its token automatically" in problem.detail

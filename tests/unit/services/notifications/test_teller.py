@@ -111,7 +111,7 @@ async def test_a_cause_has_one_message_and_one_when_it_is_over_through_a_killed_
         now.world.findings.note("test", None)
         third = teller(now.world)
         assert await now.after(third, minutes=1) == []
-        assert await now.after(third, minutes=15) == ["Solved: Issuer test is unavailable"]
+        assert await now.after(third, minutes=15) == ["Resolved: Issuer test is unavailable"]
         assert await now.after(third, days=3) == []
 
 
@@ -122,7 +122,7 @@ async def test_without_receivers_the_log_has_what_began_and_ended_once_whoever_l
             issued = (await world.certificates.request(ALICE, wish())).certificate
             for fingerprint, titles in (
                 ("before", ["web-1 serves an old certificate"]),
-                (issued.fingerprint, ["Solved: web-1 serves an old certificate"]),
+                (issued.fingerprint, ["Resolved: web-1 serves an old certificate"]),
             ):
                 has = Installed(issuer="test", domain="example.com", fingerprint=fingerprint)
                 for _ in range(6):
@@ -142,7 +142,7 @@ async def test_without_a_leader_one_node_tells_and_the_next_leader_says_that_it_
         assert await now.after(other, minutes=1) == []
         now.world.cluster.leading = True
         assert await now.after(other, minutes=1) == []
-        assert await now.after(other, minutes=15) == ["Solved: Quorum lost: a majority of the nodes is unreachable"]
+        assert await now.after(other, minutes=15) == ["Resolved: Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, hours=1) == await now.after(one) == await now.after(one, minutes=15) == []
         now.world.cluster.leading = False
         assert await now.after(one) == await now.after(other) == []
@@ -190,7 +190,7 @@ async def test_what_a_node_lacks_is_not_solved_when_that_node_dies() -> None:
         ring.state = "ACTIVE"
         ring.put("member/b/troubles", b"[]")
         assert await now.after(node) == []
-        assert f"Solved: {told}" in await now.after(node, hours=1)
+        assert f"Resolved: {told}" in await now.after(node, hours=1)
 
 
 async def test_nobody_is_disturbed_in_quiet_hours_or_by_what_is_over_by_then() -> None:
@@ -227,7 +227,7 @@ async def test_owners_hear_only_of_what_is_theirs_and_in_time() -> None:
             now.world.state.tokens.put(name, token)
         node = teller(now.world)
         await now.after(node)
-        assert await now.after(node, minutes=15) == ["A token of bob runs out on 4 Dec 2026"]
+        assert await now.after(node, minutes=15) == ["A token of bob expires on 4 Dec 2026"]
 
 
 async def test_who_lacks_a_message_gets_it_from_the_next_leader_and_others_only_once(
@@ -311,7 +311,7 @@ async def test_a_receiver_with_another_name_goes_on_with_what_it_knows() -> None
         settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,))))
         assert [*await now.after(node), *await now.after(node, minutes=16)] == []
         now.world.findings.note("test", None)
-        assert [*await now.after(node), *await now.after(node, minutes=16)] == ["Solved: Issuer test is unavailable"]
+        assert [*await now.after(node), *await now.after(node, minutes=16)] == ["Resolved: Issuer test is unavailable"]
 
 
 async def test_who_is_no_receiver_any_more_is_no_trouble_once_others_have_a_message() -> None:
@@ -324,7 +324,7 @@ async def test_who_is_no_receiver_any_more_is_no_trouble_once_others_have_a_mess
         settings.go_by(attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,))))
         with capture_logs() as logs:
             await notifier.test("on-call", "Somebody")
-        assert [one["over"] for one in logs if one["event"] == "message sent"] == [True]
+        assert [one["over"] for one in logs if one["event"] == "notification sent"] == [True]
 
 
 async def test_what_a_receiver_hears_of_no_more_is_not_called_solved() -> None:
@@ -361,7 +361,7 @@ async def test_what_the_last_release_has_told_is_not_told_again() -> None:
         assert await now.after(node, hours=1) == []
         now.world.findings.note("test", None)
         assert await now.after(node, minutes=1) == []
-        assert await now.after(node, minutes=15) == ["Solved: Issuer test is unavailable"]
+        assert await now.after(node, minutes=15) == ["Resolved: Issuer test is unavailable"]
         assert now.box.posts[-1][1] == "5f1d0c7ab4e2936d-over"
 
 
@@ -370,7 +370,7 @@ async def test_a_month_is_summed_up_once() -> None:
         await now.world.certificates.request(ALICE, wish())
         node = teller(now.world)
         assert await now.after(node) == []
-        assert await now.after(node, days=7) == ["Certificates in 2026-11"]
+        assert await now.after(node, days=7) == ["Certificate summary for 2026-11"]
         assert await now.after(node, days=1) == await now.after(teller(now.world), days=20) == []
 
 

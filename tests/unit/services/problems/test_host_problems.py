@@ -48,7 +48,9 @@ async def test_a_host_with_three_old_certificates_is_one_problem_and_so_are_host
     assert [one.use for one in found[-1].certificates] == [HostUse.GONE, HostUse.CURRENT]
     lb, db, web = host_troubles(found)
     assert (lb.title, lb.key, lb.page) == ("lb-1 serves 3 old certificates", "host alice/lb-1", "hosts?q=lb-1")
-    assert lb.detail.startswith("a.example, b.example, c.example. Reload the service that uses the certificate")
+    assert lb.detail.startswith(
+        "Affected: a.example, b.example, c.example. Reload the service that uses the certificate"
+    )
     assert db.title == "db-1 does not serve a certificate"
     assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
     assert {one.tone for one in (lb, db, web)} == {Tone.WARN}
@@ -98,7 +100,7 @@ async def test_a_delivery_that_has_failed_is_a_problem_at_once_and_one_that_nobo
         said = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
     assert [one.use for one in fw.certificates] == [HostUse.REFUSED, HostUse.UNSEEN]
     failed, blind = host_troubles([fw])
-    assert "Reported: the import was refused. Fix the deployment error" in failed.detail
+    assert "The agent reports: the import was refused. Fix the deployment error" in failed.detail
     assert (said.tone, said.advice in failed.detail) == (Tone.WARN, True)
     assert blind.title == entry_of("unseen").about("fw")
     behind = {one.domain: shelf.reports.is_behind(one) for one in CERTIFICATES}  # bulk actions wait a day for these
@@ -113,7 +115,7 @@ async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: She
         condition = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
     assert alert.title == "fw does not serve a certificate"
     assert entry_of("refused").advice in alert.detail
-    assert condition.sentence == "It is not served by fw."
+    assert condition.sentence == "The certificate is not served by fw."
 
 
 async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expires(shelf: Shelf) -> None:
@@ -160,7 +162,10 @@ async def test_the_page_of_a_certificate_gives_the_same_advice(
     with shelf.catalogue.following():
         said = (await shelf.catalogue.entry(CERTIFICATES[0].id)).condition
     assert said.advice.startswith(advice)
-    assert trouble.detail == f"a.example. {f'Reported: {served.why}. ' if served.why else ''}{said.advice}"
+    assert (
+        trouble.detail
+        == f"Affected: a.example. {f'The agent reports: {served.why}. ' if served.why else ''}{said.advice}"
+    )
 
 
 async def test_all_silent_hosts_are_one_problem(shelf: Shelf) -> None:

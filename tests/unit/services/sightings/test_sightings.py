@@ -199,29 +199,29 @@ async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_wil
             return [one.title for one in alerts.of(await alerts.look(), None).values() if one.page == "findings"]
 
         with world.services.catalogue.following(), world.services.reports.following():
-            assert await titles() == ["3 unknown certificates for your domains since yesterday"]
+            assert await titles() == ["3 unmanaged certificates discovered since yesterday"]
             clock.at += timedelta(days=1)
             assert await titles() == []
             clock.at += timedelta(days=55)
             await seen.take("", told("nmap", *((made(one, one), f"{one}:443") for one in names)))
-            assert await titles() == ["3 certificates seen elsewhere will end soon"]
+            assert await titles() == ["3 discovered certificates will expire soon"]
             more = made("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
             await seen.take("", told("nmap", (more, "a.example.com:443")))  # it was replaced by one with more names
-            assert await titles() == ["2 certificates seen elsewhere will end soon"]
+            assert await titles() == ["2 discovered certificates will expire soon"]
             alone, successor = (
                 made("d.example.com", "d.example.com"),
                 made("d.example.com", "d.example.com", ends=LATER),
             )
             await seen.take("", told("files", (alone, "")))
-            assert await titles() == ["3 certificates seen elsewhere will end soon"]
+            assert await titles() == ["3 discovered certificates will expire soon"]
             await seen.take("", told("files", (successor, "")))
-            assert await titles() == ["2 certificates seen elsewhere will end soon"]
+            assert await titles() == ["2 discovered certificates will expire soon"]
             scanned = clock.at
             clock.at += timedelta(days=1)  # they may have been renewed since
             [ending] = [one for one in alerts.of(await alerts.look(), None).values() if one.page == "findings"]
-            assert ending.detail.startswith(f"Seen by nmap on {scanned:%-d %b}: ")
+            assert ending.detail.startswith(f"Found by nmap on {scanned:%-d %b}: ")
             clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody
-            assert await titles() == ["2 expired certificates still served elsewhere"]
+            assert await titles() == ["2 discovered certificates expired but still being served"]
 
 
 async def test_nobody_hears_of_what_was_ordered_and_deleted_here_although_logs_have_it() -> None:
