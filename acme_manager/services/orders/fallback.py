@@ -23,7 +23,7 @@ from acme_manager.domain.limits import known_ca
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports import IssuerFacts
 from acme_manager.services.base import Base
-from acme_manager.services.preflight.dns import judge_caa
+from acme_manager.services.preflight.dns import judge_caa, look_at_addresses
 from acme_manager.structure import ending_after
 
 _log = structlog.get_logger(__name__)
@@ -96,6 +96,8 @@ class Fallback:
                     told = f"{error}; {crowd}"
                 elif cause == CHALLENGE and not by_dns and _FROM_AFAR in str(error):
                     told = f"{error}; {_EVERYWHERE}"
+                elif cause == "dns" and not by_dns and (missing := await self._missing_addresses(ordered)):
+                    told = f"{error}; {missing}"
         return IssuanceFailed(told, error.problem) if told and isinstance(error, IssuanceFailed) else error
 
     async def _forbidding(self, ordered: Certificate, until: float) -> str:
@@ -109,6 +111,12 @@ class Fallback:
                 told = f"issuer '{ordered.issuer}': CAA records keep the CA from issuing {name}"
                 return f"{told}: {one.why}; {one.remedy}"
         return ""
+
+    async def _missing_addresses(self, ordered: Certificate) -> str:
+        """Return the preflight check's finding about names without an address; empty if all names have one."""
+        findings = await look_at_addresses(self._lookup, ordered.identifiers, "http-01", None)
+        failed = next((finding for finding in findings if finding.ok is False), None)
+        return f"{failed.detail}; {failed.remedy}" if failed else ""
 
     async def _crowd(self, ordered: Certificate) -> str:
         """Return which name has so many other records that a CA may not have read ours; empty if none has."""

@@ -393,3 +393,13 @@ async def test_a_renewal_that_is_taken_up_again_still_says_what_it_replaces() ->
         await world.certificates.renew(ID, "due")
     assert [one.replaces for one in ca.requests] == ["", first.cert, first.cert]
     assert len(ca.resumed) == 1
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+async def test_dns_error_of_http_challenge_advises_a_missing_address_record(has_address):
+    ca = MemoryCa(refusing(Problem("urn:ietf:params:acme:error:dns", "NXDOMAIN")))
+    lookup = MemoryLookup({"example.com A": ["192.0.2.1"]} if has_address else {})
+    async with open_world(ca=ca, lookup=lookup) as world:
+        with pytest.raises(IssuanceFailed, match="NXDOMAIN") as caught:
+            await world.certificates.request(ALICE, wish(http_challenge="kvring"))
+    assert ("add an A or AAAA record for example.com" in str(caught.value)) is not has_address
