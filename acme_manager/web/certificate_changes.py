@@ -55,6 +55,7 @@ from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.checks import read_names
 from acme_manager.services.certificates.choices import Choices
 from acme_manager.web.approvals import purpose_of, queue_for_approval
+from acme_manager.web.certificates import effective_challenge
 from acme_manager.web.forms import Form, based_on, check_basis, form_page, submitted
 from acme_manager.web.page import go_to, in_plain_words, page, page_or_json, told
 from acme_manager.web.viewer import Viewer
@@ -337,6 +338,8 @@ async def request(viewer: Viewer, form: Form) -> Response:
     if owner not in owners.all() and (complaint := owner_complaint(owner)):
         raise InvalidRequest(f"'owner' {complaint}", "owner")
     owners.check_new(owner, "owner")
+    if _needs_dns_challenge(form):
+        form = _with_only_dns_challenge(form, await _choices(viewer, form))
     caller, params, purpose = viewer.acting_for(owner), params_of(form), purpose_of(form)
     try:
         id = await services().certificates.begin_request(caller, params)
@@ -359,10 +362,31 @@ async def dismiss(viewer: Viewer, form: Form) -> Response:
 async def check(viewer: Viewer, form: Form) -> Response:
     """Show the form again with the results of the preflight check. While people type, the script uses just those."""
     choices, owner = await _choices(viewer, form), _owner(viewer, form)
+    if _needs_dns_challenge(form):
+        form = _with_only_dns_challenge(form, choices)
     findings = await look_ahead(viewer, form, owner)
     there = existing(viewer, _id(owner, form))
     others = [] if there else await covering(viewer, form)
     return await page(_TEMPLATE, viewer, **_context(form, choices, findings=findings, existing=there, others=others))
+
+
+def _needs_dns_challenge(form: Form) -> bool:
+    """Return True if the form has a wildcard and no challenge, and the issuer's default can't validate wildcards."""
+    if any(_challenge(form)) or not any(name.startswith("*.") for name in names_of(form)):
+        return False
+    issuers = services().issuers
+    if form["issuer"] not in issuers.names() or issuers.is_private_ca(form["issuer"]):
+        return False
+    dns_challenge, _ = effective_challenge(Certificate(issuer=form["issuer"]), issuers)
+    return not dns_challenge
+
+
+def _with_only_dns_challenge(form: Form, choices: Choices) -> Form:
+    """Select the DNS challenge if the user has exactly one to choose from."""
+    candidates = [*choices.credentials, *choices.providers]
+    if len(candidates) != 1:
+        return form
+    return attrs.evolve(form, fields={**form.fields, "challenge": (f"dns:{candidates[0]}",)})
 
 
 async def _choices(viewer: Viewer, form: Form) -> Choices:

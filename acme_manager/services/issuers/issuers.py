@@ -96,8 +96,11 @@ class Issuers:
         issuer = self._issuers.get(certificate.issuer)
         solver = self._http_solver(http, issuer.config.http_challenge_config if issuer else None)
         if any(identifier.wildcard for identifier in certificate.identifiers):
-            told = "in place of its http_challenge, or its issuer's, use a dns_challenge that the page DNS and plugins"
-            raise InvalidRequest(f"a wildcard requires dns-01: {told} shows as configured", "http_challenge")
+            raise InvalidRequest(
+                "a wildcard requires dns-01: set the certificate's dns_challenge (in the web UI: More options, "
+                "Challenge) to a provider that the DNS providers page shows as configured",
+                "http_challenge",
+            )
         return solver
 
     def choice(self, certificate: Certificate) -> tuple[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 
 import attrs
+import pytest
 from msgspec.structs import replace
 
 from acme_manager.api.forward import Waits
@@ -15,6 +16,7 @@ from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerRateLimited, StorageUnavailable
 from acme_manager.ports import IssuerFacts
+from acme_manager.services.certificates.choices import RequestChoices
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.served import Follower
@@ -127,8 +129,8 @@ async def test_whatever_is_wrong_is_shown_at_its_field_and_everything_typed_is_k
         assert "open" in page.id("advanced").attributes
         page = await send(alice, domain="*.example.com", challenge="http:kvring")
         assert page.wrong() == {
-            "challenge": "a wildcard requires dns-01: in place of its http_challenge, or its issuer's, use a "
-            "dns_challenge that the page DNS and plugins shows as configured"
+            "challenge": "a wildcard requires dns-01: set the certificate's dns_challenge (in the web UI: "
+            "More options, Challenge) to a provider that the DNS providers page shows as configured"
         }
         page = await send(alice, issuer="")
         assert list(page.wrong()) == ["issuer"]
@@ -288,3 +290,27 @@ async def test_what_was_typed_while_the_session_ended_is_in_the_form_after_the_n
         page = await alice.get(outdated.root.one("a", class_="primary")["href"])
         assert {name: page.form(FORM).values[name] for name in typed} == typed
         assert api.world.ca.placed == []
+
+
+@pytest.mark.parametrize(
+    ("domain", "providers", "selected"),
+    [
+        ("*.example.com", ["rfc2136"], "rfc2136"),
+        ("example.com", ["rfc2136"], ""),
+        ("*.example.com", ["cloudflare", "rfc2136"], None),
+    ],
+)
+async def test_wildcard_uses_the_only_dns_provider(monkeypatch, domain, providers, selected):
+    find_choices = RequestChoices.find
+
+    async def with_providers(*args, **kwargs):
+        return replace(await find_choices(*args, **kwargs), providers=providers)
+
+    monkeypatch.setattr(RequestChoices, "find", with_providers)
+    async with open_api() as api:
+        page = await send(await owner(api), domain=domain)
+        await api.settle()
+        if selected is None:
+            assert "a wildcard requires dns-01" in page.wrong()["challenge"]
+        else:
+            assert api.services.certificates.find(replace(EXAMPLE, domain=domain)).dns_challenge == selected

@@ -170,8 +170,8 @@ async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_n
         "'new' validates names with http_challenge 'kvring', and not with dns_challenge 'rfc2136' as before: make sure"
         " that this works for www.example, mail.example, or set another challenge for 'new' in config.yml on all nodes"
         " (changes apply within 30 s)",
-        "'new' can't issue for *.example: a wildcard requires dns-01: in place of its http_challenge, or its"
-        " issuer's, use a dns_challenge that the page DNS and plugins shows as configured",
+        "'new' can't issue for *.example: a wildcard requires dns-01: set the certificate's dns_challenge"
+        " (in the web UI: More options, Challenge) to a provider that the DNS providers page shows as configured",
     ]
     assert (await against("bare", certificates))[0].startswith(
         "'bare' can't issue for www.example, *.example, mail.example: issuer 'bare' has no default challenge"
