@@ -57,7 +57,9 @@ class PendingAccounts(Entries[PendingAccount]):
     def find(self, id: str) -> PendingAccount:
         """Return the pending or refused account with that ID. Raises NotFound."""
         if (found := self.get(id)) is None:
-            raise NotFound(f"no ACME client with the account '{id}' waits for approval")
+            raise NotFound(
+                f"no ACME client with the account '{id}' is waiting for approval: check the ID on the ACME clients page"
+            )
         return found
 
     def all(self) -> list[PendingAccount]:
@@ -72,7 +74,9 @@ class PendingAccounts(Entries[PendingAccount]):
             refused = [one for one in known if one.refused_at]
             other = min(refused, key=lambda one: one.refused_at) if refused else gives_way(known, account)
             if 0 <= account.created_at - other.created_at < _AT_LEAST:
-                raise RateLimited("too many clients ask for an administrator's approval: try again in a minute", 60.0)
+                raise RateLimited(
+                    "too many ACME clients are waiting for an administrator's approval: try again in a minute", 60.0
+                )
             self.remove(other.id)
         self.put(account.id, account)
 
@@ -121,8 +125,14 @@ def gives_way(waiting: Sequence[PendingAccount], new: PendingAccount) -> Pending
 def why_without_rights(account: AcmeAccount) -> AcmeProblem:
     """Return what a client without a token is told."""
     if isinstance(account, PendingAccount) and account.refused_at:
-        return AcmeProblem("unauthorized", f"an administrator has refused this client: its account is {account.id}")
-    told = f"an administrator has to approve this client first: its account is {account.id}"
+        return AcmeProblem(
+            "unauthorized",
+            f"an administrator has denied this ACME client. Ask an administrator to approve the account {account.id}",
+        )
+    told = (
+        "an administrator has to approve this ACME client on the ACME clients page; then run the client again. The "
+        f"account is {account.id}"
+    )
     return AcmeProblem("unauthorized", told)
 
 
@@ -201,7 +211,7 @@ class AcmeAccounts:
         """As the leader, add an account. Raises AcmeProblem or RateLimited if that can't be, StaleVersion."""
         found, version = await self._stored(account.id)
         if found not in (None, account):  # storage may have had no time to say that it has this one
-            raise AcmeProblem("malformed", f"an account has had this key before: {REGISTER_AGAIN}")
+            raise AcmeProblem("malformed", f"this account key was already used by an earlier account: {REGISTER_AGAIN}")
         await self._make_room(account.token)
         await self._put(account, version)
 
@@ -215,8 +225,12 @@ class AcmeAccounts:
             return
         oldest = min(unused, key=own.__getitem__)
         if own[oldest] > milliseconds(self._clock.now() - _IDLE):
-            told = f"{len(unused)} accounts without a certificate have been registered with this token today"
-            raise RateLimited(f"{told}: have clients keep theirs, or use another token's ACME key", 3600.0)
+            told = f"{len(unused)} accounts without a certificate were registered with these EAB credentials today"
+            raise RateLimited(
+                f"{told}: make your ACME clients keep their accounts between runs, or use the EAB credentials of "
+                "another token",
+                3600.0,
+            )
         await self._remove(oldest, token)
 
     async def tidy(self) -> None:
@@ -259,7 +273,7 @@ class AcmeAccounts:
             self.share(account)
 
     async def _remove(self, id: str, token: str) -> None:
-        _log.info("account of an ACME client forgotten", id=id, token=token)
+        _log.info("unused or deactivated ACME account removed", id=id, token=token)
         self._shared.remove(id)  # first: `tidy` writes again what nodes know and storage lacks
         await self._storage.purge(keys.ACME_ACCOUNT.at(self._prefix, id))
 
@@ -282,7 +296,9 @@ class AcmeAccounts:
         place = thumbprint(key)
         found, version = await self._stored(place)
         if found is not None and found != _Moved(account.id):
-            raise AcmeProblem("malformed", "an account has had this key before: create a new account key", status=409)
+            raise AcmeProblem(
+                "malformed", "the new key was already used by an account: create a new account key", status=409
+            )
         if found is None:
             where = keys.ACME_ACCOUNT.at(self._prefix, place)
             await self._storage.put(where, msgspec.to_builtins(_Moved(account.id)), expected=version)

@@ -29,9 +29,10 @@ ROUTES = routes.routes, key_routes, account_routes
 
 
 class AcmeKeyAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A token's ACME key: `kid` and `hmac_key` are what clients call EAB key ID and EAB HMAC key.
+    """The External Account Binding (EAB) credentials of a token, for registering ACME clients.
 
-    `directory` is the URL that clients need; `directories` has one for each issuer that the token may use.
+    `kid` is the EAB key ID, and `hmac_key` is the EAB HMAC key. `directory` is the ACME directory URL to configure in
+    the client. `directories` has a directory URL for each issuer that the token may use.
     """
 
     kid: str
@@ -44,11 +45,14 @@ class AcmeKeyAnswer(msgspec.Struct, frozen=True, kw_only=True):
 @describe({200: AcmeKeyAnswer}, security=(API_KEY, BEARER), problems=(400, 401, 404, 503))
 @on_leader("token.acme_key")
 async def make_acme_key(token_id: str) -> Response:
-    """Get a token's ACME key.
+    """Get the EAB credentials of a token.
 
-    Any number of ACME clients can register with it; they may order what the token may request. The token must be
-    limited to some names (`domains`). The key stays the same until the token is replaced; accounts outlive that, and
-    end when the token is revoked. With a token instead of the API key, `token_id` is `self`.
+    Any number of ACME clients can register with these External Account Binding credentials, and then order the
+    certificates that the token may request. The token must have the scope `create` and a list of allowed names
+    (`domains`). To authenticate with the token itself instead of the admin API key, use `self` as `token_id`.
+
+    The credentials change when the token's secret is replaced. Registered accounts keep working until the token is
+    revoked or expires.
     """
     return answer(await acme_key_of(_token(token_id)))
 
@@ -58,7 +62,11 @@ async def acme_key_of(token: Token) -> AcmeKeyAnswer:
     acme = server()
     key = await acme.master.key_of(token)
     if not token.has_acme_key:
-        raise InvalidRequest("an ACME key needs a token with the scope 'create'", "scope")
+        raise InvalidRequest(
+            "EAB credentials need a token with the scope 'create': use such a token, or ask an administrator to add "
+            "the scope",
+            "scope",
+        )
     issuers = [name for name in services().issuers.names() if services().authorization.may_use_issuer(token, name)]
     directories = {name: acme.url(name, "directory") for name in issuers}
     usual = acme.url("directory")
@@ -73,7 +81,9 @@ def _token(token_id: str) -> Token:
     if sends_token():
         token = require_token()
         if token_id not in {"self", token.id}:
-            raise NotFound("with a token, only its own ACME key can be read: use 'self' as its ID")
+            raise NotFound(
+                "a token can only read its own EAB credentials: use 'self' as the token ID, or use the admin API key"
+            )
     else:
         require_api_key()
         token = services().tokens.get(token_id)
@@ -82,9 +92,10 @@ def _token(token_id: str) -> Token:
 
 
 class PendingAccountAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """An ACME client that waits for approval: its account's ID, and what it says about itself.
+    """An ACME client that is waiting for an administrator's approval.
 
-    Only `address` is certain: where it came from. `forwarded_for` is what a proxy says about that.
+    `id` is the account ID, and `address` is the IP address that the registration came from. `client` (the User-Agent),
+    `contact` and `forwarded_for` (the `X-Forwarded-For` header) are not verified.
     """
 
     id: str
@@ -97,14 +108,18 @@ class PendingAccountAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class RefusalParams:
-    """The body of POST `/api/v1/acme-account/refuse`: an account's ID."""
+    """The body of POST `/api/v1/acme-account/refuse`: `account` is the ID of the ACME account to deny."""
 
     account: str = ""
 
 
 @attrs.frozen(kw_only=True)
 class ApprovalParams(RefusalParams):
-    """The body of POST `/api/v1/acme-account/approve`: an account's ID, and that of the token whose rights it gets."""
+    """The body of POST `/api/v1/acme-account/approve`.
+
+    `account` is the ID of the ACME account to approve. `token` is the ID of the token whose permissions the account
+    gets.
+    """
 
     token: str = ""
 
@@ -112,10 +127,11 @@ class ApprovalParams(RefusalParams):
 @account_routes.get("/pending")
 @for_administrators({200: list[PendingAccountAnswer]}, problems=(401, 404, 503))
 async def list_pending_accounts() -> Response:
-    """List ACME clients that wait for approval.
+    """List the ACME clients that are waiting for approval.
 
-    They have registered without an ACME key, which `acme_server.approval` allows. They are forgotten after a week. The
-    list has room for 100; then the oldest of the address with the most makes room for a new one.
+    With `acme_server.approval`, clients can register without EAB credentials and wait for approval. A pending
+    registration expires after one week. The list holds 100 clients. When it is full, a new client displaces the oldest
+    client of the IP address with the most registrations.
     """
     waiting = pending_accounts()
     return answer([filled(PendingAccountAnswer, one, created=from_milliseconds(one.created_at)) for one in waiting])
@@ -127,7 +143,7 @@ async def list_pending_accounts() -> Response:
 async def approve_account() -> Response:
     """Approve an ACME client.
 
-    It gets the rights of a token, as if it had registered with the token's ACME key.
+    The client gets the permissions of a token, as if it had registered with the token's EAB credentials.
     """
     params = await read_body(ApprovalParams)
     await approve(params.account, params.token)
@@ -138,9 +154,9 @@ async def approve_account() -> Response:
 @on_leader("acme_account.refuse")
 @for_administrators({204: Nothing}, body=RefusalParams, problems=(400, 401, 404, 413, 503))
 async def refuse_account() -> Response:
-    """Refuse an ACME client.
+    """Deny an ACME client that is waiting for approval.
 
-    It is told so for a month. You can still approve it.
+    The client's requests are refused for 30 days. You can still approve the client during that time.
     """
     refuse((await read_body(RefusalParams)).account)
     return Response(b"", 204)
@@ -150,9 +166,9 @@ async def refuse_account() -> Response:
 @on_leader("acme_account.clear")
 @for_administrators({204: Nothing}, problems=(401, 404, 503))
 async def clear_pending_accounts() -> Response:
-    """Forget all ACME clients that wait for approval.
+    """Remove all ACME clients that are waiting for approval.
 
-    They can register again.
+    The clients can register again.
     """
     clear()
     return Response(b"", 204)
@@ -188,4 +204,4 @@ def refuse(account: str) -> None:
 
 def clear() -> None:
     """Forget all clients that wait, and note how many. Raises NotLeader, NoQuorum."""
-    current_request().note_change(f"{server().accounts.pending.clear()} forgotten")
+    current_request().note_change(f"{server().accounts.pending.clear()} pending clients removed")

@@ -74,14 +74,19 @@ class SignedMessage(msgspec.Struct, frozen=True):
 def open_envelope(whole: object, what: str = "the request") -> SignedMessage:
     """Read a JWS without checking its signature. Raises AcmeProblem."""
     if not isinstance(whole, dict) or not all(isinstance(whole.get(one), str) for one in ("protected", "payload")):
-        raise AcmeProblem("malformed", f"{what} is not a signed request: it needs 'protected' and 'payload'")
+        raise AcmeProblem(
+            "malformed", f"{what} is not a JWS in flattened JSON serialization: it must have 'protected' and 'payload'"
+        )
     if "signatures" in whole or "header" in whole or not isinstance(whole.get("signature"), str):
         raise AcmeProblem("malformed", f"{what} must have exactly one signature, and no unprotected header")
     header = from_json(decoded(whole["protected"], "the protected header"))
     if not isinstance(header, dict):
         raise AcmeProblem("malformed", f"the protected header of {what} is not a JSON object in base64url")
     if "crit" in header or "b64" in header:
-        raise AcmeProblem("malformed", f"the protected header of {what} has an extension that is not supported")
+        raise AcmeProblem(
+            "malformed",
+            f"the protected header of {what} must not have 'crit' or 'b64': these JWS extensions are not supported",
+        )
     return SignedMessage(header, whole)
 
 
@@ -109,7 +114,7 @@ def read_key(jwk: object, what: str = "'jwk'") -> str:
     Base64 has several spellings of the same bytes, and the libraries accept them.
     """
     if not isinstance(jwk, Mapping):
-        raise AcmeProblem("malformed", f"{what} must be the public key of the signature")
+        raise AcmeProblem("malformed", f"{what} must be a JSON Web Key (JWK) with the public key of the signer")
     members = _MEMBERS.get(str(jwk.get("kty")), ())
     for name in {"e", "n", "x", "y"}.intersection(members):
         if not isinstance(value := jwk.get(name), str) or not _BASE64URL.fullmatch(value):
@@ -132,7 +137,10 @@ def _imported(text: str) -> Any:
             raise AcmeProblem("badPublicKey", f"the public key can't be read: {error}") from error
         if kind is not RSAKey or key.key_size in _RSA_SIZES:
             return kind(key, key)
-    what = f"use a key for {', '.join(ALGORITHMS)}, with RSA one of {_RSA_SIZES[0]} to {_RSA_SIZES[-1]} bits"
+    what = (
+        f"unsupported account key: use a key for one of {', '.join(ALGORITHMS)}. RSA keys must have {_RSA_SIZES[0]} "
+        f"to {_RSA_SIZES[-1]} bits"
+    )
     raise AcmeProblem("badPublicKey", what)
 
 
@@ -165,11 +173,14 @@ def check_signature(envelope: SignedMessage, key: str) -> bytes:
     """Return the payload if that key has signed it. Raises AcmeProblem."""
     found, name = _imported(key), envelope.text("alg")
     if name not in ALGORITHMS:
-        told = f"sign with one of {', '.join(ALGORITHMS)}"
+        told = f"unsupported JWS algorithm: sign the request with one of {', '.join(ALGORITHMS)}"
         raise AcmeProblem("badSignatureAlgorithm", told, members={"algorithms": list(ALGORITHMS)})
     algorithm, fitting = JWSRegistry.algorithms[name], _ALGORITHMS[_kind(json.loads(key))]
     if name not in fitting or not algorithm.verify(envelope.signed, envelope.signature, found):
-        raise AcmeProblem("malformed", "the signature does not match the key")
+        raise AcmeProblem(
+            "malformed",
+            "the JWS signature does not match the key: check that the client signs with the key of this account",
+        )
     return envelope.payload
 
 

@@ -206,7 +206,11 @@ class Extended:
         for old, new in gone:
             with suppress(CertificateNotFound, Outdated):
                 await self.services.removal.delete(old.id, revoke=False, versions=(old.version,))
-                _log.info("certificate forgotten: its ACME client has another one now", key=old.key, now=new.key)
+                _log.info(
+                    "certificate record removed because its ACME client has replaced it with another certificate",
+                    key=old.key,
+                    now=new.key,
+                )
 
     def _is_due(self, one: Certificate) -> bool:
         now, life = self.services.clock.passed(), life_of(one)

@@ -62,7 +62,11 @@ class Signed(msgspec.Struct, frozen=True, kw_only=True):
     def sender(self) -> AcmeAccount:
         """The account of a request that needs one. Raises AcmeProblem."""
         if self.account is None:
-            raise AcmeProblem("malformed", "the request must be signed for an account: 'kid', not 'jwk'")
+            raise AcmeProblem(
+                "malformed",
+                "the request must be signed with a registered account: use 'kid' instead of 'jwk' in the protected "
+                "header",
+            )
         return self.account
 
 
@@ -72,11 +76,14 @@ async def verify(server: AcmeServer, path: str, body: bytes, *, stored: bool = F
     Its nonce counts as used only if everything else is right. `stored`: go by the account in storage, not by our copy.
     """
     if len(body) > _MOST:
-        raise AcmeProblem("malformed", f"a request may have {_MOST} bytes", status=413)
+        raise AcmeProblem("malformed", f"the request is too large: the limit is {_MOST} bytes", status=413)
     envelope = open_envelope(from_json(body))
     url = envelope.text("url")
     if not server.is_at(url, path):
-        told = f"the signed 'url' is '{url}', but this is '{server.config.url}{path}': is acme_server.url right?"
+        told = (
+            f"the request was signed for '{url}', but this server expects '{server.config.url}{path}': correct the "
+            "client's directory URL, or acme_server.url on the server"
+        )
         raise AcmeProblem("unauthorized", told, status=401)
     account = await _account(server, envelope, stored=stored)
     key = read_key(envelope.header.get("jwk")) if account is None else account.key
@@ -90,7 +97,7 @@ async def verify(server: AcmeServer, path: str, body: bytes, *, stored: bool = F
         return await verify(server, path, body, stored=True)  # its new key, or token, may be on its way here
     if not (await server.master.nonces()).accept(envelope.text("nonce"), server.clock.now().timestamp()):
         # Some clients try again only if they find these words.
-        raise AcmeProblem("badNonce", "JWS has an invalid anti-replay nonce: try again with the one in this response")
+        raise AcmeProblem("badNonce", "JWS has an invalid anti-replay nonce: retry with the nonce in this response")
     return Signed(url=url, key=key, account=account, payload=read_payload(text))
 
 
@@ -112,7 +119,9 @@ async def _account(server: AcmeServer, envelope: SignedMessage, *, stored: bool)
     url = envelope.text("kid")  # begins otherwise in dehydrated 0.6, and if acme_server.url was another
     found = await server.accounts.find(url.rpartition("/")[2], stored=stored)
     if found is None:
-        raise AcmeProblem("accountDoesNotExist", f"there is no account '{url}' here: {REGISTER_AGAIN}")
+        raise AcmeProblem(
+            "accountDoesNotExist", f"the ACME account '{url}' does not exist on this server: {REGISTER_AGAIN}"
+        )
     return found
 
 
@@ -124,7 +133,7 @@ def server() -> AcmeServer:
     """Return the ACME server. Raises NotFound if it is off."""
     found = cast("AcmeServer | None", current_app.extensions.get(EXTENSION))
     if found is None or not found.config.url:
-        raise NotFound("the ACME server is off: it needs acme_server.url in config.yml, and a restart of the nodes")
+        raise NotFound("the ACME server is disabled: set acme_server.url in config.yml, and restart all nodes")
     return found
 
 
@@ -154,7 +163,14 @@ def _refusing(handler: Handler) -> Handler:
         except AcmeManagerError as error:
             return _refused(problem_of(error))
         except trio.TooSlowError:
-            return _refused(AcmeProblem("serverInternal", "the request took too long", status=503, retry_after=5))
+            return _refused(
+                AcmeProblem(
+                    "serverInternal",
+                    "the server timed out processing the request: try again in a few seconds",
+                    status=503,
+                    retry_after=5,
+                )
+            )
 
     return answer
 
@@ -190,7 +206,9 @@ class _OlderNodes(Unavailable):
 def _check_format() -> None:
     """Raise _OlderNodes until every node reads our records; a new cluster takes a moment to find out."""
     if services().cluster.format() < formats.ACME_CLIENTS:
-        raise _OlderNodes("the ACME server starts once every node has been updated", 60.0)
+        raise _OlderNodes(
+            "the ACME server is unavailable while some nodes run an older release: upgrade all nodes first", 60.0
+        )
 
 
 def on_leader(handler: Handler) -> Handler:

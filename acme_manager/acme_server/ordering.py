@@ -87,9 +87,16 @@ class Ordering:
         if token is None:
             raise why_without_rights(account)
         if not token.domains:
-            raise AcmeProblem("unauthorized", "the token behind this account is not limited to some names")
+            raise AcmeProblem(
+                "unauthorized",
+                "the token of this ACME account has no list of allowed names, which ACME clients require: ask an "
+                "administrator to set the token's 'domains'",
+            )
         if scope is not None and not scope.given_by(token.scope):
-            raise AcmeProblem("unauthorized", f"the token behind this account lacks the scope '{scope}'")
+            raise AcmeProblem(
+                "unauthorized",
+                f"the token of this ACME account lacks the scope '{scope}': ask an administrator to add the scope",
+            )
         return token
 
     def token_of(self, account: AcmeAccount) -> Token | None:
@@ -103,8 +110,8 @@ class Ordering:
         state.require_loaded()
         token = state.tokens.get(account.token)
         if account.token and (token is None or end_of(token.expires) <= self.services.clock.now()):
-            told = f"the token {account.token} behind this account was revoked or has expired"
-            raise AcmeProblem("unauthorized", f"{told}: {REGISTER_AGAIN}")
+            told = f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
+            raise AcmeProblem("unauthorized", f"{told}, then {REGISTER_AGAIN}")
         return token
 
     async def create(
@@ -124,11 +131,18 @@ class Ordering:
         self._check_names(token, issuer, names)
         underway = {OrderStatus.READY, OrderStatus.PROCESSING}
         if sum(one.status in underway for one in self.orders.of_account(account.id)) >= _MOST_OPEN:
-            raise AcmeProblem("rateLimited", f"this account has {_MOST_OPEN} open orders", retry_after=600)
+            raise AcmeProblem(
+                "rateLimited",
+                f"this account has reached the limit of {_MOST_OPEN} open orders: finalize orders or let them expire, "
+                "then try again",
+                retry_after=600,
+            )
         facts, now = await self.facts(issuer), self.services.clock.now()
         if facts.profiles and profile and profile not in facts.profiles:
             known = ", ".join(sorted(facts.profiles))
-            raise AcmeProblem("invalidProfile", f"the CA '{issuer}' does not offer '{profile}', only: {known}")
+            raise AcmeProblem(
+                "invalidProfile", f"the CA '{issuer}' does not offer the profile '{profile}'. Choose one of: {known}"
+            )
         lifetime = _lifetime_of_order(wanted, settings.issuers[issuer], facts, now)
         certificate = Certificate(
             owner=token.username,
@@ -170,7 +184,9 @@ class Ordering:
         order, content = self.orders.get(order.id) or order, content_of(text)  # it may have got another CSR meanwhile
         if order.finalized_at:
             if content != order.content:
-                raise AcmeProblem("orderNotReady", "this order has another CSR already: create a new order")
+                raise AcmeProblem(
+                    "orderNotReady", "this order was already finalized with a different CSR: create a new order"
+                )
             return order
         check_csr(parse_csr(text), main_name_first(order, text))
         if self.services.issuers.is_private_ca(order.issuer):
@@ -195,7 +211,9 @@ class Ordering:
         self.services.certificates.check_key(csr)
         text = text_of(read_csr(parse_csr(csr).der).public_key())
         if text and await self.lineage.accounts.with_key(text) is not None:
-            raise AcmeProblem("badCSR", "the CSR has the key of an account: create another key for the certificate")
+            raise AcmeProblem(
+                "badCSR", "the CSR uses the key of an ACME account: create another key for the certificate"
+            )
 
     def _authorize(self, token: Token, certificate: Certificate) -> None:
         """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other refusal."""
@@ -210,12 +228,17 @@ class Ordering:
         """Report the token's own restrictions as ACME clients expect them, with a subproblem for each name."""
         if not allows_issuer(token.issuers, issuer):
             allowed = listed(token.issuers)
-            raise AcmeProblem("unauthorized", f"the token behind this account may not use '{issuer}', only: {allowed}")
+            raise AcmeProblem(
+                "unauthorized",
+                f"the token of this ACME account may not use the issuer '{issuer}'. Use the directory URL of an "
+                f"allowed issuer: {allowed}",
+            )
         refused = refused_names(token.domains, names)
         if refused:
             raise AcmeProblem(
                 "rejectedIdentifier",
-                f"the token behind this account may not have {listed(refused)}, only: {listed(token.domains)}",
+                f"the token of this ACME account may not request {listed(refused)}. Ask an administrator to extend "
+                f"its allowed names: {listed(token.domains)}",
                 subproblems=[_about(one) for one in names if one.value in refused],
             )
 
@@ -231,7 +254,9 @@ class Ordering:
         try:
             solver = self.services.issuers.solver_for(wanted)
         except InvalidRequest as error:
-            raise AcmeProblem("rejectedIdentifier", f"'{issuer}' can't prove these names: {error}") from error
+            raise AcmeProblem(
+                "rejectedIdentifier", f"the issuer '{issuer}' is not configured to validate these names: {error}"
+            ) from error
         state = self.lineage.serials.state
         present = state.certificates.get(wanted.id.key)
         fetched = present is None or any(one.at >= present.issued_at for one in self.services.fetches.of(present.id))
@@ -239,7 +264,7 @@ class Ordering:
             self.services.client_orders.check_limits(caller, wanted, fetched=fetched)
         except RateLimited as error:
             if error.retry_after > _LIMIT:
-                told = f"this server's own limit for orders is used up: {error}"
+                told = f"this server's own order limit is reached: {error}"
                 raise AcmeProblem("rateLimited", told, retry_after=error.retry_after) from error
         moved = present is not None and (present.moved_to or state.demands_on(present).move_to)
         if moved or self.services.settings.issuers[issuer].fallback:
@@ -248,12 +273,20 @@ class Ordering:
         order = state.order_for(issuer, names, present, self.services.budgets.now())
         seconds, reason = self.services.budgets.wait(issuer, order)
         if seconds > _LIMIT:
-            raise AcmeProblem("rateLimited", f"the CA '{issuer}' would refuse this: {reason}", retry_after=seconds)
+            raise AcmeProblem(
+                "rateLimited",
+                f"the order would exceed a rate limit of the CA '{issuer}', try again later: {reason}",
+                retry_after=seconds,
+            )
         if facts.caa_identities and not order.renewal:
             verdicts = await judge_caa(self.services.preflight.dns.lookup, facts, names, solver.type)
             forbidden = [f"{name}: {one.why}" for name, one in verdicts.items() if one.allowed is False]
             if forbidden:
-                raise AcmeProblem("caa", f"the CA '{issuer}' may not issue this: {'; '.join(forbidden)}")
+                raise AcmeProblem(
+                    "caa",
+                    f"CAA records do not allow the CA '{issuer}' to issue this certificate. Change them, or use "
+                    f"another issuer: {'; '.join(forbidden)}",
+                )
 
     async def check_csr(self, issuer: str, csr: Csr) -> None:
         """Raise AcmeProblem for a key, a common name or a usage that the CA would refuse after all challenges."""
@@ -261,13 +294,22 @@ class Ordering:
         if self.services.settings.issuers[issuer].fallback:
             return
         if known.keys and csr.key not in known.keys:
-            told = f"the CA '{issuer}' does not accept keys of type {csr.key}, only: {', '.join(sorted(known.keys))}"
+            told = (
+                f"the CA '{issuer}' does not accept keys of type {csr.key}. Use one of: {', '.join(sorted(known.keys))}"
+            )
             raise AcmeProblem("badCSR", told)
         if csr.has_address_as_common_name and not known.address_as_common_name:
-            told = f"the CA '{issuer}' accepts no IP address as the common name of a CSR: have the client leave it out"
+            told = (
+                f"the CA '{issuer}' does not accept an IP address as the common name of a CSR: configure the client "
+                "to omit the common name"
+            )
             raise AcmeProblem("badCSR", told)
         if known.client_auth is ClientAuth.REFUSED and asks_for_client_auth(csr.der):
-            raise AcmeProblem("badCSR", f"the CA '{issuer}' issues no certificates that identify clients (clientAuth)")
+            raise AcmeProblem(
+                "badCSR",
+                f"the CA '{issuer}' does not issue client certificates: remove the extended key usage clientAuth from "
+                "the CSR, or use another issuer",
+            )
 
     async def _check_availability(self, issuer: str) -> None:
         """Raise AcmeProblem if a CA was unavailable when it was last checked, and still is."""
@@ -278,7 +320,7 @@ class Ordering:
             with trio.fail_after(_FACTS) as scope:
                 await self.services.issuers.get(issuer).check(scope.deadline)
         except (AcmeManagerError, trio.TooSlowError) as error:
-            told = f"the CA '{issuer}' is unavailable: {str(error) or health.error}"
+            told = f"the CA '{issuer}' is unavailable, try again later: {str(error) or health.error}"
             raise AcmeProblem("serverInternal", told, status=503, retry_after=60) from error
 
 
@@ -293,7 +335,7 @@ class Fulfilment:
         self._client_orders = ordering.services.client_orders
         self._ended = Counter(
             f"{METRIC}_acme_server_orders",
-            "Orders of ACME clients that have ended",
+            "Number of finished orders from ACME clients, by issuer and outcome (issued or failed)",
             ["issuer", "outcome"],
             registry=ordering.services.registry,
         )
@@ -329,8 +371,15 @@ class Fulfilment:
         except AcmeManagerError as error:
             ended = replace(order, error=Refusal.of(problem_of(error)), csr="")
         except Exception:  # noqa: BLE001 a bug in one order must not end the others; its client is told
-            _log.exception("order of an ACME client failed unexpectedly", order=order.id, key=order.certificate)
-            unexpected = AcmeProblem("serverInternal", "an unexpected error; the server's log has more about it")
+            _log.exception(
+                "order from an ACME client failed with an unexpected error; please report this as a bug",
+                order=order.id,
+                key=order.certificate,
+            )
+            unexpected = AcmeProblem(
+                "serverInternal",
+                "the order failed with an unexpected error: ask an administrator to check the server's log",
+            )
             ended = replace(order, error=Refusal.of(unexpected), csr="")
         try:
             self._orders.share(ended)
@@ -340,7 +389,7 @@ class Fulfilment:
         self._ended.labels(order.issuer, outcome).inc()
         if ended.error is not None:
             _log.info(
-                "order of an ACME client has failed",
+                "order from an ACME client failed",
                 order=order.id,
                 key=order.certificate,
                 error=ended.error.detail,
@@ -373,7 +422,9 @@ class Fulfilment:
     async def _attempt(self, order: AcmeOrder) -> StoredCertificate:
         account = await self._ordering.lineage.accounts.find(order.account)
         if account is None:
-            raise AcmeProblem("accountDoesNotExist", "the account of this order is gone")
+            raise AcmeProblem(
+                "accountDoesNotExist", "the ACME account of this order no longer exists: register a new account"
+            )
         domain, *others = main_name_first(order, order.csr)
         params = CertificateParams(
             domain=domain.value,
@@ -401,7 +452,11 @@ class Fulfilment:
         If it still asks for this one, it is another host with the same account, which needs its own certificate.
         """
         if self._orders.is_outdated(order) and not await self._orders.is_awaited(order.id, _ABSENCE):
-            raise AcmeProblem("orderNotReady", "a later order of this account for the same names has taken its place")
+            raise AcmeProblem(
+                "orderNotReady",
+                "this order was superseded by a newer order of the same account for the same names: use the newer "
+                "order",
+            )
 
     async def _end_of_other_work(self, order: AcmeOrder) -> None:
         """Wait for whatever is being done for an order's certificate. It reports its errors itself.
@@ -413,7 +468,11 @@ class Fulfilment:
         except AcmeManagerError as error:
             if self._orders.is_lost(order.id):
                 raise
-            _log.debug("other work on a certificate has failed", key=order.certificate, error=str(error))
+            _log.debug(
+                "a concurrent operation on the certificate failed; the ACME client's order continues",
+                key=order.certificate,
+                error=str(error),
+            )
 
 
 def ended() -> AcmeProblem:
@@ -426,7 +485,11 @@ def read_identifiers(wanted: object) -> Sequence[Identifier]:
     if not isinstance(wanted, list) or not wanted:
         raise AcmeProblem("malformed", "'identifiers' must list the names to certify")
     if len(wanted) > MOST_NAMES:
-        raise AcmeProblem("malformed", f"an order may have {MOST_NAMES} names, not {len(wanted)}")
+        raise AcmeProblem(
+            "malformed",
+            f"an order may have at most {MOST_NAMES} names, but this order has {len(wanted)}: split it into several "
+            "certificates",
+        )
     return list(dict.fromkeys(map(_read_identifier, wanted)))
 
 
@@ -440,9 +503,12 @@ def _read_identifier(one: object) -> Identifier:
     except InvalidRequest as error:
         raise AcmeProblem("rejectedIdentifier", str(error).partition(": ")[2] or str(error)) from error
     if not _is_spelled_right(found.value):
-        raise AcmeProblem("rejectedIdentifier", f"'{value}' has a label that begins with xn-- and is none (RFC 5890)")
+        raise AcmeProblem(
+            "rejectedIdentifier",
+            f"'{value}' has a label that begins with xn-- but is not valid Punycode (RFC 5890): correct the name",
+        )
     if found.type != one["type"]:
-        raise AcmeProblem("malformed", f"'{value}' is of the type '{found.type}'")
+        raise AcmeProblem("malformed", f"the identifier '{value}' must be sent with the type '{found.type}'")
     return found
 
 
@@ -472,7 +538,7 @@ def _csr_text(csr: object) -> str:
 
 def _about(one: Identifier) -> Mapping[str, Any]:
     identifier = {"type": one.type.value, "value": one.value}
-    told = "the token behind this account may not have this name"
+    told = "the token of this ACME account may not request this name"
     return {"type": f"{PREFIX}rejectedIdentifier", "detail": told, "identifier": identifier}
 
 

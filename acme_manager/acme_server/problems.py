@@ -13,8 +13,8 @@ from acme_manager.domain.sizes import shortened
 from acme_manager.errors import AcmeManagerError, Rejected
 
 PREFIX = "urn:ietf:params:acme:error:"
-HOW = "/acme/manual/acme-server.md on this server says how"
-REGISTER_AGAIN = f"have the client forget its account, and register again: {HOW}"
+HOW = "see /acme/manual/acme-server.md on this server"
+REGISTER_AGAIN = f"delete the ACME client's saved account and register again; {HOW}"
 _LONGEST = 300  # characters of a sentence: clients show it in one line
 _MOST = 100  # subproblems
 _STATUS = {
@@ -116,7 +116,10 @@ def problem_of(error: AcmeManagerError) -> AcmeProblem:
     if isinstance(error, errors.InvalidRequest) and error.where == "csr":
         type = "badCSR"
     if isinstance(error, errors.ChallengeFailed):
-        detail = f"this server could not prove the names, which is not your fault: {error}"
+        detail = (
+            "domain validation between this server and its CA failed, which an administrator of the server has to "
+            f"fix: {error}"
+        )
     if problem is not None and problem.code in _OF_THE_CA:
         type, status = problem.code, _STATUS.get(problem.code, 400)
     retry_after = error.retry_after or (5.0 if status == 503 else 0.0)

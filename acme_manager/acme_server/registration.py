@@ -20,7 +20,10 @@ from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest, TokenNotFound
 
 _MOST_CONTACTS, _LONGEST = 10, 300
-_WRONG_KEY = "the ACME key is wrong, or its token was revoked or replaced: get another one"
+_WRONG_KEY = (
+    "the EAB credentials are wrong, or their token was revoked or replaced: get new EAB credentials from the Tokens "
+    "page or an administrator"
+)
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -36,12 +39,16 @@ class AccountActions:
         """
         wanted, accounts = request.wanted, self.server.accounts
         if request.account is not None:
-            raise AcmeProblem("malformed", "a new account must be signed with its own key: 'jwk', not 'kid'")
+            raise AcmeProblem(
+                "malformed",
+                "a newAccount request must be signed with the new account key: use 'jwk' instead of 'kid' in the "
+                "protected header",
+            )
         known, binding = await accounts.with_key(request.key), wanted.get("externalAccountBinding")
         if known is not None:
             return await self._again(known, await self._bound_to(binding, request) if binding else None), False
         if wanted.get("onlyReturnExisting") is True:
-            raise AcmeProblem("accountDoesNotExist", "no account has this key")
+            raise AcmeProblem("accountDoesNotExist", "no ACME account exists for this key: register a new account")
         account = AcmeAccount(
             id=thumbprint(request.key),
             key=request.key,
@@ -55,7 +62,10 @@ class AccountActions:
             accounts.pending.add(pending)
             return pending, True
         if not binding:
-            told = f"this server needs an ACME key as external account binding: {HOW}"
+            told = (
+                "this server requires External Account Binding: configure the client with an EAB key ID and HMAC key; "
+                f"{HOW}"
+            )
             raise AcmeProblem("externalAccountRequired", told)
         return await self._create(account, await self._bound_to(binding, request)), True
 
@@ -70,7 +80,10 @@ class AccountActions:
         if token is None or token.id == known.token:
             return known
         if token.username != known.owner:
-            raise AcmeProblem("unauthorized", f"this account is another owner's than the ACME key: {REGISTER_AGAIN}")
+            raise AcmeProblem(
+                "unauthorized",
+                f"the EAB credentials belong to a different owner than this existing account: {REGISTER_AGAIN}",
+            )
         return await self.server.accounts.change(known, token=token.id, ended_at=0)  # its token has a successor
 
     async def approve(self, id: str, token: Token) -> AcmeAccount:
@@ -90,7 +103,9 @@ class AccountActions:
         """Return the token whose ACME key has signed a client's key (RFC 8555 section 7.3.4). Raises AcmeProblem."""
         envelope = open_inner(binding, "the external account binding")
         if envelope.text("url") != request.url:
-            raise AcmeProblem("malformed", "the external account binding is for another 'url'")
+            raise AcmeProblem(
+                "malformed", "the 'url' of the external account binding must be the same as the 'url' of the request"
+            )
         try:
             token = self.server.ordering.services.tokens.get(envelope.text("kid"))
             key = await self.server.master.key_of(token)
@@ -98,7 +113,9 @@ class AccountActions:
             raise AcmeProblem("unauthorized", _WRONG_KEY) from error
         payload = read_payload(check_mac(envelope, key.secret, _WRONG_KEY))
         if read_key(payload, "the key in the external account binding") != request.key:
-            raise AcmeProblem("malformed", "the external account binding is for another key")
+            raise AcmeProblem(
+                "malformed", "the external account binding must contain the same account key that signs the request"
+            )
         return token
 
     async def change(self, request: Signed) -> AcmeAccount:
@@ -112,17 +129,26 @@ class AccountActions:
 
     async def change_key(self, request: Signed) -> AcmeAccount:
         """Give an account another key (RFC 8555 section 7.3.5). Raises AcmeProblem."""
-        account, inner = _approved(request.sender), open_inner(request.wanted, "the request for another key")
+        account, inner = _approved(request.sender), open_inner(request.wanted, "the inner JWS of the key change")
         key = read_key(inner.header.get("jwk"))
         said = read_payload(check_signature(inner, key)) or {}
         place = str(said.get("account"))
         here = inner.text("url") == request.url and place.endswith(f"/acme/account/{account.id}")
         if not here or read_key(said.get("oldKey"), "'oldKey'") != account.key:
-            raise AcmeProblem("malformed", "the inner request is for another 'url', 'account' or 'oldKey'")
+            raise AcmeProblem(
+                "malformed",
+                "the inner JWS of the key change must have the request's 'url', this account's URL as 'account', and "
+                "its current key as 'oldKey'",
+            )
         other = await self.server.accounts.with_key(key)
         if other is not None and other.id != account.id:
             place = self.server.url("account", other.id)
-            raise AcmeProblem("malformed", "another account has this key", status=409, headers={"Location": place})
+            raise AcmeProblem(
+                "malformed",
+                "another account already uses the new key: generate a different key",
+                status=409,
+                headers={"Location": place},
+            )
         return await self.server.accounts.change_key(account, key)
 
 
@@ -140,5 +166,5 @@ def read_contact(wanted: object) -> tuple[str, ...]:
     if not isinstance(wanted, list) or not all(isinstance(one, str) and len(one) <= _LONGEST for one in wanted):
         raise AcmeProblem("invalidContact", "'contact' must be a list of URLs like mailto:admin@example.com")
     if len(wanted) > _MOST_CONTACTS:
-        raise AcmeProblem("invalidContact", f"an account may have {_MOST_CONTACTS} contacts")
+        raise AcmeProblem("invalidContact", f"an account may have at most {_MOST_CONTACTS} contacts: remove some")
     return tuple(wanted)

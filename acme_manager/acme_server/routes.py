@@ -125,14 +125,22 @@ async def _info_of_deleted(certificate_id: str) -> Response:
 
 def _renewal_info(found: dict[str, Any] | None) -> Response:
     if found is None:
-        raise AcmeProblem("malformed", "this server has no such certificate, or no date for its renewal", status=404)
+        raise AcmeProblem(
+            "malformed",
+            "this server has no renewal information (ARI) for this certificate: renew it on the client's own schedule",
+            status=404,
+        )
     return json_answer(found, Retry_After=_INFO_AGAIN)
 
 
 def _issuer(name: str) -> str:
     found = name or server().issuer
     if found not in services().issuers.names():
-        raise AcmeProblem("malformed", f"there is no issuer '{found}' here", status=404)
+        raise AcmeProblem(
+            "malformed",
+            f"this server has no issuer '{found}': check the issuer name in the client's directory URL",
+            status=404,
+        )
     return found
 
 
@@ -191,7 +199,10 @@ async def _change_account(request: Signed, id: str) -> Response:
 
 def _account_answer(request: Signed, id: str) -> Response:
     if request.sender.id != id:
-        raise AcmeProblem("unauthorized", "this is the account of another client")
+        raise AcmeProblem(
+            "unauthorized",
+            "this URL belongs to a different ACME account: use the URL of the account that signs the request",
+        )
     return json_answer(account_record(server(), request.sender), Location=server().url("account", id))
 
 
@@ -201,7 +212,10 @@ def _account_answer(request: Signed, id: str) -> Response:
 async def orders_of_account(request: Signed, id: str) -> Response:
     """Return the orders of an account in the last days."""
     if request.sender.id != id:
-        raise AcmeProblem("unauthorized", "this is the account of another client")
+        raise AcmeProblem(
+            "unauthorized",
+            "this URL belongs to a different ACME account: use the URL of the account that signs the request",
+        )
     return json_answer({"orders": [server().url("order", one.id) for one in server().orders.of_account(id)]})
 
 
@@ -318,11 +332,19 @@ async def _order(request: Signed, id: str, number: int = 0) -> AcmeOrder:
     """Return an order of the sender's, which has an authorization of that number. Raises AcmeProblem."""
     order = await server().orders.find(id, _LAG if services().cluster.leader() else LEADERLESS)
     if order is None:
-        raise AcmeProblem("malformed", "there is no such order, or it was forgotten: run the client again", status=404)
+        raise AcmeProblem(
+            "malformed",
+            "the order does not exist or has expired: run the client again to create a new order",
+            status=404,
+        )
     if order.account != request.sender.id:
-        raise AcmeProblem("unauthorized", "this is the order of another account")
+        raise AcmeProblem(
+            "unauthorized", "this order belongs to a different ACME account: create a new order with your own account"
+        )
     if number >= len(order.names):
-        raise AcmeProblem("malformed", "there is no such authorization", status=404)
+        raise AcmeProblem(
+            "malformed", "the authorization does not exist: use a URL from the order's 'authorizations'", status=404
+        )
     return order
 
 
@@ -347,7 +369,10 @@ async def _stored(order: AcmeOrder) -> StoredCertificate:
     """Return what an order has yielded, also if it has been renewed since. Raises AcmeProblem."""
     id, certificates = CertificateId.from_key(order.certificate), services().certificates
     if not order.serial:
-        raise AcmeProblem("orderNotReady", "this order has no certificate")
+        raise AcmeProblem(
+            "orderNotReady",
+            "this order has no certificate: download the certificate only after the order's status is 'valid'",
+        )
     known = server().serials.state.certificates  # which an order's end may reach earlier
     await arrives(partial(known.get, order.certificate), known.watched_by, _LAG)
     with suppress(CertificateNotFound):
@@ -357,7 +382,7 @@ async def _stored(order: AcmeOrder) -> StoredCertificate:
         for version in await certificates.versions(id):
             if version.serial == order.serial:
                 return await certificates.version(id, version.version)
-    raise AcmeProblem("malformed", "this certificate was revoked or deleted", status=404)
+    raise AcmeProblem("malformed", "this certificate was revoked or deleted: create a new order", status=404)
 
 
 @routes.post("/authz/<order_id>/<int:number>")
@@ -393,7 +418,7 @@ async def revoke(request: Signed) -> Response:
     http = current_request()
     http.audited = await server().revocations.revoke(request.wanted, request.account, request.key)
     if request.account is None:
-        http.actor = "whoever has the certificate's key"
+        http.actor = "holder of the certificate's private key"
     return Response(b"", 200)
 
 
@@ -409,9 +434,14 @@ async def nothing(rest: str) -> Response:
     server()
     here = current_app.url_map.bind("").match(f"/acme/{rest}", "POST")[0]
     if here != current_request().endpoint:
-        told = "send a signed POST request, also to read (RFC 8555 section 6.3)"
+        told = "this ACME resource only accepts signed POST requests; use POST-as-GET to read it (RFC 8555 section 6.3)"
         raise AcmeProblem("malformed", told, status=405, headers={"Allow": "POST"})
-    raise AcmeProblem("malformed", "there is nothing at this address", status=404)
+    raise AcmeProblem(
+        "malformed",
+        "there is no ACME resource at this URL: configure the client with the directory URL, which ends in "
+        "/acme/directory",
+        status=404,
+    )
 
 
 # --- the protocol's objects (RFC 8555 section 7.1): each rule here prevents that some client fails -------------------

@@ -86,7 +86,11 @@ class MasterKey:
 
     async def run(self) -> None:
         """Read it before the first client comes. Returns once that has succeeded."""
-        told = Told(_log, "key of the ACME server not read")
+        told = Told(
+            _log,
+            "the ACME server's secret could not be read from storage; ACME clients can't use this node until a retry "
+            "succeeds",
+        )
         while self._known is None:
             try:
                 await self._get()
@@ -133,10 +137,14 @@ def acme_key(master: bytes, token: Token) -> BindingKey:
     A token for all names has none: each of its holders could get a certificate for any name of the house.
     """
     if not token.domains:
-        told = "an administrator makes one on the page Tokens, with “Allowed names”"
-        raise InvalidRequest(f"an ACME key needs a token that is limited to some names: {told}", "domains")
+        told = "ask an administrator to create such a token on the Tokens page"
+        raise InvalidRequest(
+            f"EAB credentials need a token with a list of allowed names ('domains'): {told}", "domains"
+        )
     if not _KEY_ID.fullmatch(token.id):
-        raise InvalidRequest("ACME clients can't use the ID of this token: they need another one", "id")
+        raise InvalidRequest(
+            "this token's ID has characters that ACME clients can't use as an EAB key ID: create a new token", "id"
+        )
     for number in count():
         key = derive(master, f"eab {token.id} {token.token_hash} {number}")
         text = b64(key)
@@ -237,10 +245,17 @@ class AcmeRevocations:
         except ValueError as error:
             raise AcmeProblem("malformed", f"the certificate can't be read: {error}") from error
         if account is None and public_der(key) != spki(leaf):
-            raise AcmeProblem("unauthorized", "the request is not signed with the certificate's key")
+            raise AcmeProblem(
+                "unauthorized",
+                "the revocation request must be signed with the certificate's private key, or with an ACME account "
+                "('kid')",
+            )
         found = await self._find(leaf) or await self._forgotten(leaf, account)
         if found is None or found.stored is None:
-            told = "this server has not issued the certificate, or no longer knows it"
+            told = (
+                "this server did not issue the certificate, or no longer has a record of it: revoke it directly at "
+                "the issuing CA"
+            )
             raise AcmeProblem("malformed", told, status=404)
         if account is not None:
             self._check_account(account, found.stored.certificate)
@@ -248,7 +263,7 @@ class AcmeRevocations:
         key_known = account is None or reason is Reason.keyCompromise
         was_valid = await self.services.removal.revoke_one(found, reason, key_known=key_known)
         if not (was_valid or has_expired):  # only the CA can tell: whoever reads this looks no further
-            raise AcmeProblem("alreadyRevoked", "this certificate was revoked already")
+            raise AcmeProblem("alreadyRevoked", "this certificate is already revoked")
         return found.stored.certificate.id.key
 
     def _check_account(self, account: AcmeAccount, certificate: Certificate) -> None:
@@ -257,7 +272,11 @@ class AcmeRevocations:
         if certificate.acme_account == account.id:
             return
         if not Scope.DELETE.given_by(token.scope) or not token.write_access.covers(certificate):
-            raise AcmeProblem("unauthorized", "this account did not order the certificate, and may not delete it")
+            raise AcmeProblem(
+                "unauthorized",
+                "this account did not order the certificate, and its token may not delete it: sign the request with "
+                "the certificate's private key, or use the account that ordered it",
+            )
 
     async def _find(self, leaf: x509.Certificate) -> ReadVersion | None:
         """Return a certificate as we have it, whatever has replaced it since."""
@@ -320,7 +339,9 @@ def _reason(code: object) -> Reason | None:
         return None
     if isinstance(code, bool) or not isinstance(code, int) or code not in _CODES:
         known = ", ".join(str(int(one)) for one in sorted(_CODES))
-        raise AcmeProblem("badRevocationReason", f"'reason' must be one of {known}")
+        raise AcmeProblem(
+            "badRevocationReason", f"the revocation 'reason' must be one of these codes (RFC 5280): {known}"
+        )
     return Reason(code)
 
 

@@ -99,12 +99,16 @@ async def show_certificate(hello: ClientHello, stream: Replayed, certificates: C
             await secured.do_handshake()
             await secured.aclose()
         except ChallengeNotFound:
-            outcome = "no challenge for that name"
+            outcome = "no challenge is pending for this server name"
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            outcome = f"the client rejected it: {error.__cause__ or error}"
+            outcome = f"the client aborted the handshake: {error.__cause__ or error}"
         finally:
             await trio.aclose_forcefully(stream)
-    _log.info("tls-alpn-01 validation", server_name=asked, outcome="too slow" if scope.cancelled_caught else outcome)
+    _log.info(
+        "tls-alpn-01 validation request from a CA handled",
+        server_name=asked,
+        outcome="timed out" if scope.cancelled_caught else outcome,
+    )
 
 
 def _context(certificate: bytes) -> ssl.SSLContext:

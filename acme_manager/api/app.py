@@ -60,6 +60,7 @@ _ROUTES = (
     certificates.check_routes,
     emergencies.routes,
     reports.event_routes,
+    reports.discovery_routes,
     reports.finding_routes,
     reports.routes,
     operations.routes,
@@ -222,7 +223,7 @@ class Api(QuartTrio):
         if request.is_marked(NEEDS_TLS) and not request.path.startswith(PATHS_WITHOUT_TLS):
             return lead_to_https(request)
         if request.is_marked(NO_ROOM) and sends_token():
-            raise Busy("this node has too many connections")
+            raise Busy("this node has too many open connections: retry in a few seconds, or use another node")
         if request.path.startswith(_ABOUT_STATE):  # wait until this node can serve it, or has the leader's response
             reader, ask = _reader(request), None
             if reader and request.path.startswith(_CERTIFICATES):

@@ -34,7 +34,11 @@ Action = Callable[[str, Participant], Awaitable[ApprovalRequest]]
 
 
 class DecisionAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """One team's decision. `by` and `at` are empty for a name in the team's `approved_names`."""
+    """One team's decision on an approval request.
+
+    `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
+    `approved_names`.
+    """
 
     team: str
     status: Status
@@ -43,7 +47,10 @@ class DecisionAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ApprovalAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """An owner's request for a protected name. All `teams` must approve. An empty `issuer` means all issuers."""
+    """An approval request: an `owner` asks to get certificates for a `name` that other teams protect.
+
+    All `teams` must approve. An empty `issuer` means that the request covers all issuers.
+    """
 
     id: str
     status: Status
@@ -65,7 +72,11 @@ class ApprovalQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class ApprovalRequestParams:
-    """The body of POST `/api/v1/approvals`: `issuer`, `domain` and `san` as for a certificate, and your reason."""
+    """The body of POST `/api/v1/approvals`.
+
+    `issuer`, `domain` and `san` are the same as in a certificate request. `purpose` tells the approvers why you need
+    the names.
+    """
 
     issuer: str = ""
     domain: str = attrs.field(default="", converter=bare_name)
@@ -78,7 +89,8 @@ class ApprovalRequestParams:
 async def list_approvals() -> Response:
     """List approval requests and approvals.
 
-    A token needs the scope `read`. It sees the requests from and to its owner, within its own restrictions.
+    A token needs the scope `read`, and sees the requests that its owner has sent or has to decide, limited to the
+    token's allowed names and issuers. The admin API key sees all requests.
     """
     requests = services().approvals.visible_to(_participant(Scope.READ))
     status = current_request().args.get("status", "")
@@ -98,10 +110,10 @@ async def get_approval(id: str) -> Response:
 @describe({200: list[ApprovalAnswer]}, body=ApprovalRequestParams, problems=(*WRITE, 403))
 @on_leader("approval.request")
 async def request_approval() -> Response:
-    """Request approval for protected names, with a purpose.
+    """Request approval for names that another team protects.
 
-    This needs the scope `create`, and issues no certificate. The response lists the pending requests; it is empty if
-    no approval is missing.
+    Requires the scope `create`. No certificate is issued: request the certificate after the approval. The response
+    lists the pending approval requests, and is empty if no approval is needed.
     """
     caller = require_token(Scope.CREATE)
     params = await read_body(ApprovalRequestParams, strict=True)
@@ -126,10 +138,10 @@ async def request_approval() -> Response:
 @describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
 @on_leader("approval.approve")
 async def approve_request(id: str) -> Response:
-    """Approve a request.
+    """Approve an approval request.
 
-    A token needs the scope `update`, must belong to a protecting team, and must be allowed the name and the issuer.
-    The API key approves for all teams. Nobody can approve their own request.
+    A token needs the scope `update`, must belong to a team that protects the name, and must allow the name and the
+    issuer. The admin API key approves for all teams. Nobody can approve their own request.
     """
     participant = _participant(Scope.UPDATE)
     return answer(approval_answer(await perform(services().approvals.approve, id, participant)))
@@ -139,9 +151,10 @@ async def approve_request(id: str) -> Response:
 @describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
 @on_leader("approval.deny")
 async def deny_request(id: str) -> Response:
-    """Deny a request.
+    """Deny an approval request.
 
-    This needs the same rights as approving. The same request is refused for 30 days, unless it is approved after all.
+    Requires the same permissions as approving. The requester can't repeat the request for 30 days. A denied request can
+    still be approved.
     """
     participant = _participant(Scope.UPDATE)
     return answer(approval_answer(await perform(services().approvals.deny, id, participant)))
@@ -151,10 +164,10 @@ async def deny_request(id: str) -> Response:
 @describe({200: ApprovalAnswer}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
 @on_leader("approval.withdraw")
 async def withdraw_request(id: str) -> Response:
-    """Withdraw a pending request, or an approval.
+    """Withdraw a pending approval request, or an approval.
 
     The requester withdraws a pending request, with the scope `create` or `update`. A protecting team withdraws its
-    approval, with the scope `update`. Certificates that were issued stay valid, and are renewed.
+    approval, with the scope `update`. Certificates that were already issued stay valid and are still renewed.
     """
     participant = _participant(None)
     if participant.token is not None and not Scope.CREATE.given_by(participant.token.scope):
@@ -163,7 +176,10 @@ async def withdraw_request(id: str) -> Response:
 
 
 class QuestionAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A pending approval request. `of` lists the teams that have yet to approve."""
+    """A pending approval request, in the format of the deprecated `/api/v1/question`.
+
+    `of` lists the teams that have not approved yet.
+    """
 
     owner: str
     name: str
@@ -176,7 +192,11 @@ class QuestionAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class AnswerParams:
-    """The body of POST `/api/v1/question`. `issuer` selects among several requests for the same name."""
+    """The body of the deprecated POST `/api/v1/question`: the decision on an approval request.
+
+    `owner` and `name` identify the request. Set `issuer` if there are several requests for the same name. `agree` is
+    true to approve and false to deny.
+    """
 
     owner: str = ""
     name: str = ""
@@ -187,9 +207,9 @@ class AnswerParams:
 @question_routes.get("")
 @describe({200: list[QuestionAnswer]}, security=_ANY_CALLER, problems=(401, 403, 503), deprecated=True)
 async def list_questions() -> Response:
-    """List the pending approval requests that the caller's team has yet to approve.
+    """List the approval requests that wait for the caller's team.
 
-    Use GET `/api/v1/approvals` instead. A token needs the scope `read`.
+    Deprecated: use GET `/api/v1/approvals`. A token needs the scope `read`.
     """
     participant = _participant(Scope.READ)
     questions = []
@@ -207,10 +227,10 @@ async def list_questions() -> Response:
 @describe({204: Nothing}, body=AnswerParams, security=_ANY_CALLER, problems=(*WRITE, 403, 404, 409), deprecated=True)
 @on_leader("team.answer")
 async def answer_question() -> Response:
-    """Approve or deny a request by owner and name.
+    """Approve or deny an approval request by owner and name.
 
-    Use `/api/v1/approvals/{id}/approve`, `/deny` and `/withdraw` instead. `agree: true` approves the oldest open
-    request for the name. `agree: false` denies all open requests for it, and withdraws its approvals.
+    Deprecated: use `/api/v1/approvals/{id}/approve`, `/deny` and `/withdraw`. `agree: true` approves the oldest open
+    request for the name. `agree: false` denies all open requests for the name, and withdraws its approvals.
     """
     participant = _participant(Scope.UPDATE)
     params = await read_body(AnswerParams, strict=True)
@@ -241,7 +261,10 @@ def _answerable(params: AnswerParams, participant: Participant) -> Sequence[Appr
         if teams and request.status is not Status.WITHDRAWN:
             requests.append(request)
     if not requests:
-        raise NotFound(f"'{params.owner}' has no request for '{params.name}' that you can answer")
+        raise NotFound(
+            f"'{params.owner}' has no approval request for '{params.name}' that you can approve or deny. GET "
+            "/api/v1/approvals lists the requests"
+        )
     return sorted(requests, key=lambda request: request.status is not Status.PENDING)
 
 

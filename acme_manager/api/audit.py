@@ -40,33 +40,45 @@ _Instant = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 
 
 class _AuditFilter(msgspec.Struct, frozen=True, kw_only=True):
-    q: Annotated[str, Meta(description="Any part of an entry's texts")] = ""
-    action: Annotated[str, Meta(description="A whole action, or the part before its dot")] = ""
-    actor: Annotated[str, Meta(description="Any part of who did it")] = ""
-    object: Annotated[str, Meta(description="Any part of what it was done to")] = ""
-    since: Annotated[_Instant, Meta(description="The earliest time")] | msgspec.UnsetType = msgspec.UNSET
-    until: Annotated[_Instant, Meta(description="The latest time")] | msgspec.UnsetType = msgspec.UNSET
+    q: Annotated[str, Meta(description="Only entries that contain this text in any field")] = ""
+    action: Annotated[
+        str, Meta(description="Only this action (`token.create`), or this group of actions (`token`)")
+    ] = ""
+    actor: Annotated[str, Meta(description="Only entries whose actor (user, token or API key) contains this text")] = ""
+    object: Annotated[
+        str, Meta(description="Only entries whose object, such as a certificate or a token ID, contains this text")
+    ] = ""
+    since: Annotated[_Instant, Meta(description="Only entries from this time on (RFC 3339)")] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
+    until: Annotated[_Instant, Meta(description="Only entries up to this time (RFC 3339)")] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 class AuditQuery(_AuditFilter, frozen=True, kw_only=True):
-    """Which entries to return."""
+    """The query string of GET `/api/v1/audit`: filters and paging."""
 
-    limit: Annotated[int, Meta(ge=1, le=1000, description="The size of a page")] = 100
-    cursor: Annotated[str, Meta(description="From the previous page")] = ""
+    limit: Annotated[int, Meta(ge=1, le=1000, description="Maximum number of entries per page")] = 100
+    cursor: Annotated[str, Meta(description="The `cursor` of the previous response, to get the next page")] = ""
 
 
 class AuditExportQuery(_AuditFilter, frozen=True, kw_only=True):
-    """Which entries to export, and how."""
+    """The query string of GET `/api/v1/audit/export`: filters and the file format."""
 
-    format: Annotated[Literal["jsonl", "csv"], Meta(description="JSON objects, one a line, or a table")] = "jsonl"
+    format: Annotated[Literal["jsonl", "csv"], Meta(description="File format: JSON Lines or CSV")] = "jsonl"
 
 
 class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that somebody did, or tried to do.
+    """An audit log entry: an action that was performed or attempted. Empty fields are omitted.
 
-    `number` is the entry's position in the log, and `at` is in RFC 3339. `source` is the address that the request came
-    from; anyone can forge `forwarded_for`. `count` says how many similar requests were refused or failed within a
-    minute. `purpose` is that of the actor's token or API key. `detail` says what was changed. Empty fields are omitted.
+    - `number`: the position of the entry in the audit log.
+    - `at`: the time, in RFC 3339.
+    - `purpose`: the purpose (description) of the actor's token or API key.
+    - `detail`: the changes that were made.
+    - `count`: the number of similar requests that were refused or failed within one minute.
+    - `source`: the IP address that the request came from.
+    - `forwarded_for`: the `X-Forwarded-For` header, which any client can forge.
     """
 
     number: int
@@ -89,9 +101,9 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
 class AuditAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A page of the audit log, newest entries first.
 
-    `cursor` leads to the next page, unless `complete` is true. A page may be short or empty without being the last,
-    because each search covers a limited part of the log, back to `back_to`. `trouble` says why storage, which has all
-    older entries, could not be read.
+    Unless `complete` is true, send `cursor` to get the next page. A page can be short or empty without being the last
+    page, because each request searches only a part of the log: `back_to` is the oldest time that was searched. If the
+    older entries could not be read from storage, `trouble` contains the error.
     """
 
     entries: list[AuditEntry]
@@ -102,20 +114,28 @@ class AuditAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class AuditVerifyQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to start."""
+    """The query string of GET `/api/v1/audit/verify`."""
 
-    begin: Annotated[int, Meta(ge=1, le=10**9, description="The segment to start with; by default the oldest")] = 1
+    begin: Annotated[
+        int,
+        Meta(
+            ge=1, le=10**9, description="Number of the first audit log segment to verify; default: the oldest segment"
+        ),
+    ] = 1
 
 
 class AuditBreak(ChainBreak, frozen=True, kw_only=True):
-    """A place where the log is not as it was written, and what is wrong there."""
+    """A place where the audit log was altered after it was written, with a description of the alteration."""
 
 
 class AuditVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether the checked segments are as they were written.
+    """The result of an integrity check of the audit log, which is stored in numbered segments.
 
-    `first` and `last` are the numbers of the oldest and the newest segment. `next` is the segment to continue with, or
-    0 if there are no more. `digest` is that of the newest one, as the log of the node that stored it has it.
+    - `ok`: true if no checked segment was altered. Otherwise `breaks` lists the alterations.
+    - `first`, `last`: the numbers of the oldest and the newest segment.
+    - `next`: the segment to send as `begin` to continue the check, or 0 if the check is complete.
+    - `digest`: the hash of the newest segment. The node that stored the segment also wrote this hash to its log, so you
+      can compare the two.
     """
 
     ok: bool
@@ -133,8 +153,8 @@ class AuditVerdict(msgspec.Struct, frozen=True, kw_only=True):
 async def search_audit() -> Response:
     """Search the audit log.
 
-    Returns the newest entries first: with the API key all of them, with a token those of its owner. Any node answers.
-    While storage is unavailable, only the newest thousand entries are searched.
+    Returns the newest entries first: all entries with the admin API key, or the entries of its owner with a token. Any
+    node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
     query, args = asked_for(_access()), current_request().args
     limit = whole_number(args, "limit", _USUAL, range(1, _MOST + 1))
@@ -168,8 +188,8 @@ def page_of(found: AuditPage) -> AuditAnswer:
 async def export_audit() -> Response:
     """Export the audit log.
 
-    Returns all entries that match, newest first, however many there are: as JSON objects, one a line, or as CSV. If
-    storage fails meanwhile, the connection is cut.
+    Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
+    aborts the connection, so that a partial file is not mistaken for a complete export.
     """
     query, wanted = asked_for(_access()), current_request().args.get("format", ExportFormat.JSONL)
     if wanted not in set(ExportFormat):
@@ -180,10 +200,10 @@ async def export_audit() -> Response:
 @routes.get("/verify")
 @for_administrators({200: AuditVerdict}, query=AuditVerifyQuery, problems=(400, 401, 503))
 async def verify_audit() -> Response:
-    """Verify the audit log.
+    """Verify the integrity of the audit log.
 
-    Checks that no segment in storage has been changed, removed or moved since it was written. Checks at most 10,000
-    segments at a time; to continue, send `next` from the response as `begin`.
+    Checks that no segment of the audit log has been changed, removed or moved in storage since it was written. One
+    request checks at most 10,000 segments. To continue, send `next` from the response as `begin`.
     """
     verdict = await services().audit.verify(whole_number(current_request().args, "begin", 1, range(1, 10**9 + 1)))
     return answer(filled(AuditVerdict, verdict, ok=not verdict.breaks))
@@ -218,7 +238,7 @@ async def export(
 ) -> Response:
     """Return what a search finds as a file, which begins with `mark`, and ends with `last`. Raises Unavailable."""
     if _open_exports.available_tokens < 1:
-        raise Unavailable("too many exports of the audit log are running on this node", 60.0)
+        raise Unavailable("too many exports of the audit log are running on this node: retry in a minute", 60.0)
     audit = services().audit  # there is no request any more once the response is sent
     first = await _page(audit, query, "")
     body = b"" if current_request().method == "HEAD" else _parts(audit, query, first, format, mark, last)
@@ -263,4 +283,4 @@ async def _page(audit: Audit, query: AuditSearch, cursor: str) -> AuditPage:
         if not cursor and attempt:
             break
         await trio.sleep(_PAUSE)
-    raise StorageUnavailable(f"the audit log can't be read: {error}")
+    raise StorageUnavailable(f"the audit log can't be read from storage: {error}")

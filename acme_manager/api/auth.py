@@ -50,7 +50,9 @@ def require_any_token() -> Token:
     request = current_request()
     header = request.headers.get("Authorization", "")
     if not header and "X-API-Key" in request.headers:
-        raise NotAuthenticated(f"{_MISSING}: this needs a token, not the API key")
+        raise NotAuthenticated(
+            f"{_MISSING}: this route needs an API token ('Authorization: Bearer TOKEN'), not the admin API key"
+        )
     bearer = bearer_of(header)
     token = services().tokens.authenticate(bearer)
     services().fetches.note_use(token.id)
@@ -141,10 +143,17 @@ def check_api_key(header: str) -> ApiKey:
         now = trio.current_time()
         wait = guesses.wait(*source, now)
         if wait > 0:
-            raise RateLimited("too many wrong API keys from your address: wait, or send the right one", wait) from None
+            raise RateLimited(
+                "too many wrong API keys were sent from your IP address: send the correct key in X-API-Key", wait
+            ) from None
         guesses.failed(*source, now)
         raise
     if known.hash in services().settings.replaced_keys:  # in the text, so that the page Cluster lists each caller
         program = current_request().headers.get("User-Agent", "")
-        _log.warning(f"{current_place()} uses an API key that was replaced", whose=known.purpose, program=program)
+        _log.warning(
+            f"{current_place()} still uses an admin API key that was rotated: give that client the new key before the "
+            "old key expires",
+            whose=known.purpose,
+            program=program,
+        )
     return known

@@ -86,10 +86,13 @@ def _structure(record: Mapping[str, Any], shape: type[P], *, strict: bool = Fals
         field = key.lower()
         if strict and field not in readers:
             known = ", ".join(readers)
-            complaints.append(Complaint(within + key, f"'{within}{key[:40]}' is not known; known fields are: {known}"))
+            complaints.append(
+                Complaint(within + key, f"unknown field '{within}{key[:40]}': the valid fields are {known}")
+            )
         elif field not in readers and _limits(value) and (meant := _meant_by(field, shape)) and not sent.get(meant):
             message = (
-                f"'{within}{key[:40]}' is not known, and ignoring it could allow too much: did you mean '{meant}'?"
+                f"unknown field '{within}{key[:40]}': did you mean '{meant}'? Correct or remove the field, because "
+                "ignoring it could drop a restriction"
             )
             complaints.append(Complaint(within + key[:40], message))
         if field not in readers or value is None:
@@ -147,7 +150,9 @@ def _first_value(text: str) -> Any:
     try:
         return json.JSONDecoder(parse_constant=_refuse_constant).raw_decode(text)[0]
     except RecursionError as error:
-        raise InvalidRequest("the body can't be read as JSON: it is nested too deeply") from error
+        raise InvalidRequest(
+            "the body can't be read as JSON because it is nested too deeply: send a flat JSON object"
+        ) from error
     except json.JSONDecodeError as error:
         if _FORM.match(text):
             raise InvalidRequest('the body is a form, not JSON: send an object like {"name": "value"}') from error

@@ -49,9 +49,15 @@ class Shares:
         if request.counts_for:
             return
         if self._of[owner] >= self._capacity.of_one:
-            raise Busy(f"'{owner}' has {self._capacity.of_one} requests in progress on this node, which is the most")
+            raise Busy(
+                f"'{owner}' has reached the limit of {self._capacity.of_one} concurrent requests on this node: retry "
+                "in a few seconds, and send fewer requests in parallel"
+            )
         if self._all >= self._capacity.requests:
-            raise Busy(f"this node has {self._capacity.requests} requests in progress, which is the most")
+            raise Busy(
+                f"this node has reached its limit of {self._capacity.requests} concurrent requests: retry in a few "
+                "seconds, or use another node"
+            )
         self._of[owner] += 1
         self._all += 1
         request.counts_for = owner

@@ -47,12 +47,13 @@ check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
 
 
 class CertificateAnswer(Certificate, frozen=True, kw_only=True):
-    """A certificate with its PEM.
+    """A certificate with its PEM data.
 
-    Fields with a zero value are omitted, except `cert`, `ca_issuer` and `url`. `private_key` is included if the server
-    generated the key and the token has the scope `read`. After an update, `still_valid` tells of earlier versions that
-    are still valid at their CA, and how to revoke them. `lifetime_notice` says so if the certificate expires earlier
-    than `days` has requested.
+    Empty fields are omitted, except `cert`, `ca_issuer` and `url`.
+
+    - `private_key`: included if the server generated the key and the token has the scope `read`.
+    - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
+    - `lifetime_notice`: included if the certificate expires earlier than `days` requested.
     """
 
     cert: str
@@ -64,15 +65,15 @@ class CertificateAnswer(Certificate, frozen=True, kw_only=True):
 
 
 class FindingAnswer(Finding, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of one check.
+    """The result of one preflight check.
 
-    `ok` is null if the check had no result. `remedy` says what to do if it is false; `record` is the DNS record to
-    create, if that is the remedy.
+    `ok` is null if the check was inconclusive. If `ok` is false, `remedy` says how to fix the problem, and `record`
+    contains the DNS record to create, if a record is the fix.
     """
 
 
 class CheckAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The results of all checks. `ok` is false if any of them failed."""
+    """The results of all preflight checks of a certificate request. `ok` is false if any check failed."""
 
     ok: bool
     findings: list[FindingAnswer]
@@ -82,38 +83,42 @@ _REASONS = {"enum": ["", *(text for one in Reason for text in (one.name, str(one
 
 
 class NameQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Look-up by name."""
+    """The query string for looking up a certificate by its `name`."""
 
     name: NameParameter = ""
 
 
 class DeleteQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """How to delete a certificate."""
+    """The query string for deleting a certificate, with or without revocation."""
 
-    revoke: Annotated[bool, Meta(description="Have the CA revoke it first")] = False
+    revoke: Annotated[bool, Meta(description="Revoke the certificate at the CA before deleting it")] = False
     reason: Annotated[
-        str, Meta(description="Why it is revoked: a code from RFC 5280, by name or number", extra_json_schema=_REASONS)
+        str,
+        Meta(
+            description="Revocation reason (RFC 5280), by name or number; requires `revoke=true`",
+            extra_json_schema=_REASONS,
+        ),
     ] = ""
 
 
 class NamedDeleteQuery(DeleteQuery, frozen=True, kw_only=True):
-    """How to delete a certificate, and which one."""
+    """The query string for deleting a certificate, with an optional `name` to look the certificate up by."""
 
     name: NameParameter = ""
 
 
 class StepAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that was completed, and when (RFC 3339)."""
+    """A completed step of a certificate order, with its time (RFC 3339)."""
 
     step: str
     at: str
 
 
 class SightAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What a name server last returned.
+    """The latest response of one name server during the DNS propagation check.
 
-    `complete` is true if it was the expected record. `words` describes it, to be read after the server's name. `since`
-    is when this response was first seen (RFC 3339).
+    `complete` is true if the server returned the expected TXT record. `words` describes the response in a phrase that
+    follows the server's name. `since` is when this response was first seen (RFC 3339).
     """
 
     server: str
@@ -123,7 +128,7 @@ class SightAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WrittenRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A TXT record that was written, with the provider and credentials used, and what each name server returns."""
+    """A TXT record for a DNS-01 challenge: the DNS provider and credentials used, and each name server's response."""
 
     name: str
     value: str
@@ -135,12 +140,15 @@ class WrittenRecord(msgspec.Struct, frozen=True, kw_only=True):
 class AttemptAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """An attempt to issue a certificate, or to revoke and delete it.
 
-    `outcome` is `running`, `issued`, `deleted`, `failed`, or `interrupted` if the node stopped being the leader;
-    `removed` is no attempt, but says that the certificate was no longer in storage. `reason` says why the attempt was
-    made. If it failed, `error` says why, `cause` says the same in one word (`dns`, `credentials`, `rate_limit`, …), and
-    `problem` is the CA's response. `request` is what was requested, in the fields of the metadata, unless there is a
-    certificate that shows it. At most 20 records are included, with 8 servers each. Empty fields are omitted; times are
-    in RFC 3339.
+    Empty fields are omitted. Times are in RFC 3339.
+
+    - `outcome`: `running`, `issued`, `deleted`, `failed`, or `interrupted` (the leader changed). `removed` means that
+      the certificate was no longer in storage.
+    - `reason`: why the attempt was started.
+    - `error`, `cause`, `problem`: for a failed attempt, the error message, its category (`dns`, `credentials`,
+      `rate_limit`, …) and the CA's response.
+    - `request`: the requested settings, if the certificate does not exist yet.
+    - `records`: the DNS-01 records; at most 20, with at most 8 name servers each.
     """
 
     began: str
@@ -160,7 +168,7 @@ AttemptsAnswer = list[AttemptAnswer]
 
 
 class CreateQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Options of a certificate request."""
+    """The query string of POST `/api/v1/certificate`."""
 
     refuse_revoked_key: Annotated[
         bool, Meta(description="Refuse a CSR with the key of a revoked certificate, whatever the revocation reason")
@@ -173,8 +181,9 @@ class CreateQuery(msgspec.Struct, frozen=True, kw_only=True):
 async def create_certificate() -> Response:
     """Request a certificate.
 
-    Waits until the CA has issued it. A second, identical request waits for the same result; a different one for the
-    same certificate gets 429. If the caller disconnects, the issuance continues. Requires the scope `create`.
+    Waits until the CA has issued the certificate. Issuance continues if the caller disconnects. Meanwhile, an identical
+    request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
+    `create`.
     """
     caller, params = await _asked(CertificateParams, Scope.CREATE)
     if is_set(current_request().args, "refuse_revoked_key"):
@@ -188,10 +197,10 @@ async def create_certificate() -> Response:
 async def update_certificate() -> Response:
     """Update a certificate.
 
-    A new certificate is issued if the names, the issuer, the CSR or anything else that goes into it differs from what
-    is stored; otherwise only labels and renewal settings are updated. With `revoke`, the old certificate is revoked
-    once the new one is stored, with every earlier version that is still valid. With `If-Match`, nothing is done unless
-    the certificate still has that `ETag`. Requires the scope `update`.
+    The certificate is reissued if the names, the issuer, the CSR or another part of its content changes. Otherwise only
+    labels and renewal settings are updated. With `revoke`, the old certificate and all earlier valid versions are
+    revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
+    has that `ETag`. Requires the scope `update`.
     """
     caller, params = await _asked(CertificateParams, Scope.UPDATE)
     updated = await services().certificates.update(
@@ -208,9 +217,10 @@ async def update_certificate() -> Response:
 async def renew_certificate() -> Response:
     """Renew a certificate now.
 
-    Reissues the certificate unchanged and waits for it. The CSR from the original request is used again, or otherwise a
-    new key. The old certificate stays valid. `If-Match` is as for PUT: with it, the request can be repeated without a
-    second renewal. Requires the scope `update`.
+    Reissues the certificate with the same settings, and waits for the result. A certificate that was requested with a
+    CSR is renewed with that CSR. Otherwise the server generates a new key, unless the key is reused (`reuse_key`). The
+    old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
+    twice. Requires the scope `update`.
     """
     caller, params = await _asked(RenewParams, Scope.UPDATE)
     renewed = await services().certificates.renew_for(caller, params, versions=current_request().versions)
@@ -221,10 +231,11 @@ async def renew_certificate() -> Response:
 @describe({200: CertificateAnswer}, body=RenewParams, problems=(*WRITE, 403, 404, 409, 429, 500))
 @on_leader("certificate.restore")
 async def restore_certificate() -> Response:
-    """Take back the deletion of a certificate.
+    """Restore a deleted certificate.
 
-    The certificate is back as it was, with its key, for as long as storage has its version. That ends when clean-up
-    destroys it, and if it was revoked. If it was requested again since, the answer is 409. Requires the scope `delete`.
+    Restores the certificate with its private key. This is possible until the cleanup destroys the deleted version in
+    storage, and not for a revoked certificate. Returns 409 if the certificate was requested again after the deletion.
+    Requires the scope `delete`.
     """
     caller, params = await _asked(RenewParams, Scope.DELETE)
     return _certificate(await services().removal.restore(params.id_for(caller.username), caller), caller, 200)
@@ -235,18 +246,15 @@ async def restore_certificate() -> Response:
 async def list_certificates() -> Response:
     """List certificates.
 
-    Returns the owner's certificates without PEM: all of them, unless you filter or page. `renewal` says when each will
-    be renewed and why.
+    Returns the metadata, without PEM data, of the certificates that the token can see. `renewal` says when and why each
+    certificate will be renewed. With both `issuer` and `domain`, the request looks up one certificate, and returns 404
+    if it does not exist. `versions=true` adds the stored `versions`, for at most 100 certificates per request.
 
-    With `versions=true`, each has the `versions` that storage has of it, for at most 100 certificates at a time.
+    `X-Total-Count` is the number of matches, and `Link` has the URLs of other pages (RFC 8288). Follow the `next` link
+    to miss no certificate when certificates are added or deleted during paging. If you sort by a field that renewals
+    change, later pages omit certificates that were renewed after you fetched the first page.
 
-    `X-Total-Count` is the number of matches, and `Link` has the neighbouring pages (RFC 8288). Who follows `next`
-    misses nothing if certificates are added or deleted meanwhile. Sorted by what a renewal changes, later pages leave
-    out those that have been renewed since the first one.
-
-    With both `issuer` and `domain`, the request looks up one certificate, and returns 404 if it does not exist.
-
-    `Cluster-Nodes` has the addresses of all nodes, unless a proxy or `ui.external_url` stands for them.
+    `Cluster-Nodes` lists the URLs of all nodes. It is empty behind a proxy, or if `ui.external_url` is set.
     """
     caller = require_any_token()  # an agent that only reports discovered certificates needs its empty list
     query = Listing(current_request().args)
@@ -281,17 +289,20 @@ def _node_addresses() -> str:
 @routes.get("/attempts")
 @describe({200: AttemptsAnswer}, query=OneCertificate, problems=(400, 401, 403, 404, 503))
 async def list_attempts() -> Response:
-    """Show the latest attempts at a certificate.
+    """Show the order history of a certificate.
 
-    Specify `issuer` and `domain`, or `name`. Returns at most three attempts from the last two weeks, newest first,
-    including one in progress. Requires the scope `read`.
+    Specify `issuer` and `domain`, or `name`. Returns the latest three attempts of the last two weeks, newest first,
+    including an attempt in progress. Requires the scope `read`.
     """
     query = current_request().args
     issuer, domain, name = (query.get(parameter, "") for parameter in ("issuer", "domain", "name"))
     _note_names(issuer, domain, name)
     caller = require_token(Scope.READ)
     if not name and not (issuer and domain):
-        raise InvalidRequest("missing 'issuer' and 'domain', or 'name'", "domain" if issuer else "issuer")
+        raise InvalidRequest(
+            "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
+            "domain" if issuer else "issuer",
+        )
     id = CertificateId(caller.username, issuer, domain, name)
     return answer(services().certificates.attempts(id, caller.read_access))
 
@@ -301,7 +312,7 @@ async def list_attempts() -> Response:
 async def read_certificate(issuer: str, domain: str) -> Response:
     """Read a certificate by issuer and domain.
 
-    With the query parameter `name`, looks it up by name instead. Requires the scope `read`.
+    If the query parameter `name` is set, the certificate is looked up by that name instead. Requires the scope `read`.
     """
     return await _read(issuer, domain, current_request().args.get("name", ""))
 
@@ -322,9 +333,9 @@ async def read_named_certificate(name: str) -> Response:
 async def delete_certificate(issuer: str, domain: str) -> Response:
     """Delete a certificate by issuer and domain.
 
-    With the query parameter `name`, looks it up by name instead. With `revoke=true`, the CA revokes it first, with
-    every earlier version that is still valid, for the `reason` if you give one. If versions stay valid, the header
-    `Still-Valid` says how many. Requires the scope `delete`.
+    If the query parameter `name` is set, the certificate is looked up by that name instead. With `revoke=true`, the
+    certificate and all earlier valid versions are revoked first, with the optional `reason`. The response header
+    `Still-Valid` says how many versions remain valid, if any. Requires the scope `delete`.
     """
     return await _delete(issuer, domain, current_request().args.get("name", ""))
 
@@ -335,8 +346,8 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
 async def delete_named_certificate(name: str) -> Response:
     """Delete a certificate by name.
 
-    With `revoke=true`, the CA revokes it first, with every earlier version that is still valid, for the `reason` if you
-    give one. If versions stay valid, the header `Still-Valid` says how many. Requires the scope `delete`.
+    With `revoke=true`, the certificate and all earlier valid versions are revoked first, with the optional `reason`.
+    The response header `Still-Valid` says how many versions remain valid, if any. Requires the scope `delete`.
     """
     return await _delete("", "", name)
 
@@ -360,7 +371,7 @@ async def _delete(issuer: str, domain: str, name: str) -> Response:
     if revoke:
         current_request().action = "certificate.revoke"
     if reason is not None and not revoke:
-        raise InvalidRequest("'reason' is a revocation reason: it requires 'revoke=true'", "reason")
+        raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
     id, certificates = CertificateId(caller.username, issuer, domain, name), services().certificates
     before: Sequence[CertificateVersion] = ()
     if not revoke:
@@ -382,7 +393,7 @@ def _still_valid(versions: Sequence[CertificateVersion], what: str, flag: str) -
     number = f"1 {what} is" if len(versions) == 1 else f"{len(versions)} {what}s are"
     how = f"the same request with {flag} revokes them"
     if all(one.unrevoked for one in versions):
-        how = "the server keeps trying to have them revoked"
+        how = "the server keeps retrying the revocation"
     return f"{number} still valid at the CA; {how}"
 
 
@@ -411,21 +422,23 @@ def _certificate(stored: StoredCertificate, caller: Token, status: int, still_va
 @check_routes.post("/check")
 @describe({200: CheckAnswer}, body=CertificateParams, problems=(400, 401, 403, 408, 413, 500))
 async def check_certificate() -> Response:
-    """Check a certificate request without ordering anything.
+    """Check a certificate request without ordering a certificate (dry run).
 
-    The response is 200 whatever the checks find; `ok` is false if any check fails. The node that receives the request
-    does the checks itself, and writes nothing. Requires the scope `create`.
+    The status is 200 even if checks fail: see `ok` in the response. The node that receives the request runs the checks,
+    and changes nothing. Requires the scope `create`. The checks cover:
 
-    It looks at the names, with likely typos, at the CSR, and at what the token allows; at the CA, its profiles, and
-    what is left of its limits; and at the challenge: where each record belongs, who serves that zone, name servers that
-    don't respond, CAA records, and DNSSEC signatures that a resolver rejects. With `rfc2136` it queries the server with
-    our TSIG key; only an update shows what the key may change. The checks run in parallel, each for at most 8 s, and
-    look up at most 100 names in DNS.
+    - the request: the names (including likely typos), the CSR, and the token's permissions;
+    - the CA: availability, profiles, and remaining rate limits;
+    - the challenge: the DNS zone of each record and its provider, unresponsive name servers, CAA records, and DNSSEC
+      errors.
+
+    For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
+    zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
     """
     caller, params = await _asked(CertificateParams, Scope.CREATE)
     findings = await services().preflight.check(caller, params)
     for key in filter(None, current_request().ignored.split(", ")):
         near = did_you_mean(key, attrs.fields_dict(CertificateParams))
-        findings.append(Finding(check="request", ok=None, detail=f"'{key}' is not known, and will be ignored{near}"))
+        findings.append(Finding(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{near}"))
     ok = all(one.ok is not False for one in findings)
     return answer(CheckAnswer(ok=ok, findings=[filled(FindingAnswer, one) for one in findings]))

@@ -27,9 +27,9 @@ _MOST = 1000  # keys in each list of the response; the counts are exact
 
 
 class ChangedKeys(msgspec.Struct, frozen=True, kw_only=True):
-    """How many keys, and the first thousand of them.
+    """The number of certificates or tokens that a resync found changed or gone, and the first 1,000 of their keys.
 
-    Certificates are shown as `owner/issuer/domain` or `owner/name`, tokens by ID.
+    The key of a certificate is `owner/issuer/domain` or `owner/name`. The key of a token is its ID.
     """
 
     count: int
@@ -37,7 +37,7 @@ class ChangedKeys(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ResyncAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """How much is in storage, and what the nodes did not know about it. New entries count as changed."""
+    """The result of a resync: the totals in storage, and the differences found. New entries count as changed."""
 
     certificates: int
     tokens: int
@@ -55,9 +55,10 @@ class LeaderAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Shard(msgspec.Struct, frozen=True, kw_only=True):
-    """A member of the cluster. `timestamp` is its latest heartbeat; unknown fields are omitted.
+    """A node of the cluster. Fields whose value is unknown are omitted.
 
-    `trouble` is why it neither leads nor accepts writes, if its storage is not the cluster's.
+    `timestamp` is the node's latest heartbeat. `trouble` is set if the node uses different storage than the cluster,
+    and therefore can't become the leader or accept writes.
     """
 
     id: str
@@ -73,21 +74,21 @@ class Shard(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RingAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Every member, as the node that answers sees it."""
+    """All nodes of the cluster, as seen by the node that answers."""
 
     shards: list[Shard]
     now: str
 
 
 class MemberlistAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is known about the members, and the figures of the node that answers."""
+    """Details of all cluster nodes, and the gossip statistics of the node that answers."""
 
     members: list[dict[str, Any]]
     statistics: dict[str, Any]
 
 
 class ForgetForm(msgspec.Struct, frozen=True, kw_only=True):
-    """The ID of the member to forget."""
+    """The form of POST `/ring`: `forget` is the ID of the node to remove from the cluster."""
 
     forget: str
 
@@ -95,9 +96,9 @@ class ForgetForm(msgspec.Struct, frozen=True, kw_only=True):
 @routes.get("/ring")
 @describe({200: RingAnswer, 303: Nothing}, security=())
 async def ring() -> Response:
-    """List the cluster members.
+    """List the cluster nodes.
 
-    Returns every member as this node sees it. Browsers are redirected to the cluster page.
+    Returns all nodes as seen by the node that answers. Browsers are redirected to the Cluster page.
     """
     return lead_to("ui/cluster") if is_browser() else answer(ring_record())
 
@@ -106,15 +107,19 @@ async def ring() -> Response:
 @on_leader("ring.forget")
 @for_administrators({302: Nothing}, form=ForgetForm, problems=(*WRITE, 404, 409))
 async def forget() -> Response:
-    """Forget a dead member.
+    """Remove a dead node from the cluster.
 
-    Only for a member that will not come back: it is no longer a voter, so the others need fewer votes for a majority. A
-    member that is alive can't be forgotten (409).
+    Use this only for a node that will not come back. The node no longer counts as a voter, so the remaining nodes need
+    fewer votes for a majority. Returns 409 if the node is still running.
     """
     body = await current_request().content()
     name = parse_qs(body.decode(errors="replace")).get("forget", [""])[0]
     if not name:
-        raise InvalidRequest("the form field 'forget' must be the id of a member, as in forget=node-3", "forget")
+        raise InvalidRequest(
+            "the form field 'forget' must be the ID of the node to remove, as in forget=node-3. GET /ring lists the "
+            "nodes",
+            "forget",
+        )
     refuse_private_keys(name, "forget")
     current_request().audited = name
     services().cluster.forget(name)
@@ -124,9 +129,9 @@ async def forget() -> Response:
 @routes.get("/ring/leader")
 @describe({200: LeaderAnswer}, security=(), problems=(503,))
 async def leader() -> Response:
-    """Show the leader.
+    """Show the cluster's leader.
 
-    Returns 503 while there is none.
+    Returns 503 while the cluster has no leader.
     """
     return _leader()
 
@@ -134,9 +139,9 @@ async def leader() -> Response:
 @routes.get("/memberlist")
 @describe({200: MemberlistAnswer}, security=())
 async def memberlist() -> Response:
-    """Show details of the cluster members.
+    """Show details of the cluster nodes.
 
-    Returns everything that is known about them, and this node's own figures.
+    Returns the details of all nodes, and the gossip statistics of the node that answers.
     """
     cluster = services().cluster
     return answer(filled(MemberlistAnswer, members=list(cluster.members()), statistics=cluster.statistics()))
@@ -156,11 +161,12 @@ def ring_record() -> dict[str, Any]:
 @on_leader("storage.resync")
 @for_administrators({200: ResyncAnswer}, problems=WRITE)
 async def resync() -> Response:
-    """Apply changes from storage now.
+    """Resync the cluster with storage now.
 
-    Reads every certificate and token in storage, corrects what the nodes know about them, and returns what has changed.
-    The leader does this automatically every `-check-renewal-interval`; use it after a manual change. Requests during a
-    comparison share the next one. 504 after 240 s.
+    Reads all certificates and tokens from storage, updates the in-memory state of all nodes, and returns the
+    differences. Use this after a manual change in storage. The leader also resyncs automatically every
+    `-check-renewal-interval`. A request that arrives during a resync waits for the next resync. Returns 504 after 240
+    s.
     """
     with trio.fail_after(_PATIENCE):
         done = await services().resync()
@@ -176,10 +182,11 @@ async def resync() -> Response:
 @recorded_as("storage.accept")
 @for_administrators({200: LeaderAnswer}, problems=(401, 409, 503))
 async def accept_storage() -> Response:
-    """Move the cluster to another storage.
+    """Switch the cluster to a different storage.
 
-    Send this to a node that refuses its storage because it is not the cluster's. Certificates and tokens are from then
-    on those in that storage. Returns the new leader; 409 while there still is one that uses the old storage.
+    Send this request to a node that reports that its configured storage is not the cluster's storage. From then on, the
+    cluster uses the certificates and tokens in that node's storage. Returns the new leader, or 409 while a leader that
+    uses the old storage is still running.
     """
     cluster = services().cluster
     await cluster.storage.accept()

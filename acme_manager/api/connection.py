@@ -288,7 +288,10 @@ class Connection(TCPServer):
         except HandshakeFailed:
             return
         except Exception as error:  # noqa: BLE001
-            _log.warning("connection failed", error=repr(error))
+            _log.warning(
+                "HTTP connection closed after an unexpected error; other connections are not affected",
+                error=repr(error),
+            )
         finally:
             self._shared.idle.pop(self._timer, None)
 

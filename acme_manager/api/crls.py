@@ -21,7 +21,8 @@ async def download_crl(key_id: str) -> Response:
     """Download a CRL of a private CA.
 
     Returns the certificate revocation list, in DER, of the CA whose subject key identifier is `key_id` (hexadecimal).
-    Certificates name this URL as their CRL distribution point. A CRL is signed, so it is also served without TLS.
+    Certificates contain this URL as their CRL distribution point. CRLs are signed, so this route also works without
+    TLS.
     """
     crl = await find_crl(services().issuers, key_id)
     headers = {"Cache-Control": f"max-age={_CACHE_SECONDS}"}

@@ -30,10 +30,12 @@ _NOT_FINAL = frozenset({Reason.certificateHold, Reason.removeFromCRL})
 
 
 class ReplaceKeyAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A key replacement that has started: the ID of its bulk `operation`, and the serial number that will be revoked.
+    """A key replacement that has started.
 
-    `key_generated_by` says who has to act next. A `host` without an agent has to send a CSR for a new key.
-    `readers`, only for the API key, are the tokens that can read a new key that the server generates.
+    - `operation`: the ID of the bulk operation that replaces the key.
+    - `old_serial`: the serial number that will be revoked.
+    - `key_generated_by`: who generates the new key. For `host`, a host without an agent must send a new CSR.
+    - `readers`: the tokens that can read a new server-generated key. Only shown to the admin API key.
     """
 
     operation: str
@@ -43,7 +45,7 @@ class ReplaceKeyAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 class LockedOutToken(msgspec.Struct, frozen=True, kw_only=True):
-    """A token that is revoked, and the other hosts that use it."""
+    """A token that the lock-out of a host revokes. `shared_with` lists other hosts that use the same token."""
 
     id: str
     purpose: str
@@ -51,9 +53,10 @@ class LockedOutToken(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate that is revoked, and the other hosts that use it.
+    """A certificate that the lock-out of a host revokes. `shared_with` lists other hosts that use it.
 
-    With the `action` `revoke`, it is also deleted. With `replace`, the other hosts first get one with a new key.
+    With the `action` `revoke`, the certificate is also deleted. With `replace`, the other hosts first get a new
+    certificate with a new key.
     """
 
     key: str
@@ -63,7 +66,10 @@ class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LockOutAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What a lock-out revokes. `operations` are the IDs of the bulk operations that revoke the certificates."""
+    """The tokens and certificates that the lock-out of a host revokes.
+
+    `operations` are the IDs of the bulk operations that revoke the certificates.
+    """
 
     tokens: list[LockedOutToken]
     certificates: list[LockedOutCertificate]
@@ -76,23 +82,27 @@ class LockOutAnswer(msgspec.Struct, frozen=True, kw_only=True):
 )
 @on_leader("certificate.replace_key")
 async def replace_key() -> Response:
-    """Replace the key of a certificate.
+    """Replace the private key of a certificate.
 
     Reissues the certificate with a new key, then revokes the old certificate and all earlier versions. If an agent
-    generated the key, the agent generates the new key. The rate limit of the token does not apply, but a token can
-    replace the key of one certificate only five times a day. Requires the scope `update`, or the API key.
+    generated the old key, the agent generates the new key. The token's rate limit does not apply, but a token can
+    replace the key of one certificate at most five times a day. Requires the scope `update`, or the admin API key.
     """
     caller = require_caller()
     params = await read_body(ReplaceKeyParams, strict=True)
     if caller is None and not params.owner:
-        raise InvalidRequest("missing 'owner': with the API key, say whose certificate it is", "owner")
+        raise InvalidRequest(
+            "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
+        )
     id = params.id_for(caller.username if caller else params.owner)
     current_request().audited = id.key
     if caller is not None:
         require_scope(caller, Scope.UPDATE)
         if params.end_tokens or params.owner not in {"", caller.username}:
             where = "end_tokens" if params.end_tokens else "owner"
-            raise InvalidRequest(f"'{where}' requires the API key: leave it out", where)
+            raise InvalidRequest(
+                f"'{where}' requires the admin API key: remove the field, or authenticate with X-API-Key", where
+            )
     certificate = services().certificates.present(id, caller)
     reason = revocation_reason(params.reason)
     operation = await start_key_replacement(certificate, reason, params.end_tokens, limited=caller is not None)
@@ -110,11 +120,11 @@ async def replace_key() -> Response:
 @on_leader("host.lock_out")
 @for_administrators({200: LockOutAnswer, 202: LockOutAnswer}, body=LockOutParams, problems=(*WRITE, 403, 404, 409))
 async def lock_out_host() -> Response:
-    """Lock a host out.
+    """Lock out a compromised host.
 
-    Revokes the tokens that the host's agent has reported with, then starts revoking the certificates that it has. If
-    other hosts use one of the tokens, the response is 409 unless `revoke_shared_tokens` is set. With `preview`, nothing
-    is changed, and the response says what would be.
+    Revokes the tokens that the host's agent has used, then starts revoking the host's certificates. If other hosts use
+    one of these tokens, the response is 409 unless `revoke_shared_tokens` is true. With `preview`, nothing is changed,
+    and the response lists the tokens and certificates that would be revoked.
     """
     params = await read_body(LockOutParams, strict=True)
     request = current_request()
@@ -136,7 +146,9 @@ def revocation_reason(text: str) -> Reason:
     """Parse the reason of a permanent revocation. Raises InvalidRequest."""
     reason = parse_reason(text)
     if reason is None or reason in _NOT_FINAL:
-        raise InvalidRequest("'reason' must be that of a permanent revocation, such as keyCompromise", "reason")
+        raise InvalidRequest(
+            "'reason' must be a permanent revocation reason, such as keyCompromise or superseded", "reason"
+        )
     return reason
 
 
@@ -173,8 +185,9 @@ async def lock_out(plan: LockOutPlan, reason: Reason) -> Sequence[Operation]:
     request, emergencies = current_request(), services().emergencies
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
-            f"the token of '{plan.report.report.host}' is unknown, because its last report is from before an upgrade. "
-            "Revoke its token on the page Tokens, then revoke its certificates"
+            f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
+            "not reported since the server was upgraded. Revoke the host's token on the Tokens page, then revoke its "
+            "certificates"
         )
     await revoke_noted([used.token for used in plan.tokens], dismiss_hosts=False)
     revoked = [used.certificate for used in plan.certificates if not used.is_replaced]

@@ -48,7 +48,7 @@ _OTHER_KEYS = (
     "'api_keys' in config.yml, which they read within 30 s"
 )
 _READ_AGAIN = 1.0  # seconds; many agents may wait for a leader
-_MAYBE_DONE = "The request may or may not have been carried out: check that before you send it again"
+_MAYBE_DONE = "The request may or may not have been carried out: check the result before you send the request again"
 _NO_SUCH_PAGE = KINDS[NotFound].title.encode()  # in problem documents as well as on pages
 
 
@@ -89,7 +89,11 @@ class Forwarder:
                 answer = await self._pass_on(request, began + min(seconds, self._waits().answer))
             except NotLeader as error:  # nothing has been done: the next leader may do it
                 if trio.current_time() >= began + min(seconds, self._waits().leader):
-                    _log.warning("write not forwarded to the leader", request_id=request.request_id, reason=error)
+                    _log.warning(
+                        "write request refused: it could not be forwarded to the leader, and nothing was changed",
+                        request_id=request.request_id,
+                        reason=error,
+                    )
                     raise
                 with trio.move_on_after(self._waits().pause):
                     await self._cluster.leader_changed()
@@ -115,7 +119,11 @@ class Forwarder:
 
     def _refusal(self, request: ApiRequest) -> Response:
         """Refuse to forward a request again: nodes that disagree about the leader must not pass it back and forth."""
-        error = NotLeader(f"'{self._cluster.name}' was asked as the leader, but it is not", self._cluster.leader())
+        error = NotLeader(
+            f"the request was forwarded to the node '{self._cluster.name}', which is not the leader: retry in a few "
+            "seconds",
+            self._cluster.leader(),
+        )
         response = problem_response(error, request)
         response.headers[HOP] = REFUSED
         return response
@@ -135,10 +143,14 @@ class Forwarder:
             async with background(partial(self._notice_takeover, leader)):
                 answer = await self._ask(outgoing, leader)
         if answer.headers.get(HOP) == REFUSED:
-            raise NotLeader(f"'{leader}' is no longer the leader", leader)
+            raise NotLeader(f"'{leader}' is no longer the leader: retry in a few seconds", leader)
         body, status = await answer.get_data(as_text=False), answer.status_code
         if status == 405 or (status == 404 and _NO_SUCH_PAGE in body):  # it does not know the address
-            raise Unavailable(f"the leader '{leader}' can't do this: its release may be older", 60.0)
+            raise Unavailable(
+                f"the leader '{leader}' does not support this request, probably because it runs an older release: "
+                "upgrade all nodes, then retry",
+                60.0,
+            )
         if answer.headers.get("WWW-Authenticate") == API_KEY_CHALLENGE and key_accepted:
             answer = problem_response(NotAuthenticated(_OTHER_KEYS.format(leader=leader)), request)
         request.owner = answer.headers.get("Owner", "")
@@ -158,7 +170,12 @@ class Forwarder:
         with trio.move_on_after(self._waits().copy) as waiting:
             await self._cluster.wait_for(stamp)
         if waiting.cancelled_caught:
-            _log.warning("copy is behind the leader, responding anyway", request_id=request.request_id, stamp=stamp)
+            _log.warning(
+                "this node has not received the leader's latest write yet; reads from this node may briefly return "
+                "old data",
+                request_id=request.request_id,
+                stamp=stamp,
+            )
 
     def _url(self) -> httpx.URL:
         """Return the leader's URL. Raises NotLeader, or what `why_not` returns, if there is none that may be used."""
@@ -167,14 +184,26 @@ class Forwarder:
         if text is None:
             reason = self._cluster.why_not()
             if leader and isinstance(reason, NotLeader):  # this node has just joined
-                raise NotLeader(f"this node does not know yet where to reach the leader '{leader}'", leader)
+                raise NotLeader(
+                    f"this node has just joined the cluster and does not know the URL of the leader '{leader}' yet: "
+                    "retry in a few seconds",
+                    leader,
+                )
             raise reason
         try:
             url = httpx.URL(text)
         except httpx.InvalidURL as error:
-            raise NotLeader(f"the leader '{leader}' gives '{text}' as its API address: {error}", leader) from error
+            raise NotLeader(
+                f"the leader '{leader}' advertises the invalid API URL '{text}' ({error}): correct "
+                "-server.advertise-url on that node",
+                leader,
+            ) from error
         if self._tls.server and not self._tls.admits_plain and url.scheme != "https":
-            raise NotLeader(f"the leader '{leader}' serves {text} without TLS, where no token may be sent", leader)
+            raise NotLeader(
+                f"the request was not forwarded, because this node requires TLS and the leader '{leader}' serves "
+                f"{text} without TLS: enable TLS on the leader",
+                leader,
+            )
         return url
 
     async def _ask(self, request: httpx.Request, leader: str | None) -> Response:
@@ -220,17 +249,31 @@ class Forwarder:
                 status = (await self._ask(asked, leader)).status_code
         except OutcomeUnknown:
             if not self._tls.refused:
-                return {PART: f"the leader '{leader}' at {url} closed the connection without a response"}
+                return {
+                    PART: (
+                        f"the leader '{leader}' at {url} closed the connection without a response: check the leader's "
+                        "log"
+                    )
+                }
             why = (  # in TLS 1.3 it does not say that: it may be as strict as this node
-                f"the leader '{leader}' does not accept this node's TLS certificate as that of a client "
-                f"({self._tls.refused}): the CA in -server.tls-client-ca-file must have issued it, for clients too"
+                f"the leader '{leader}' does not accept this node's TLS certificate as a client certificate "
+                f"({self._tls.refused}). Use a certificate from the CA in -server.tls-client-ca-file that allows "
+                "client authentication"
             )
             return {PART: why}
         except NotLeader as error:
             return {PART: str(error)}
         except trio.TooSlowError:
-            return {PART: f"the leader '{leader}' at {url} did not respond within {_PATIENCE:g} s"}
-        return {PART: None if status == 200 else f"{url} of the leader '{leader}' responds with status {status}"}
+            return {
+                PART: (
+                    f"the leader '{leader}' at {url} did not respond within {_PATIENCE:g} s: check the network path "
+                    "and the leader's load"
+                )
+            }
+        if status == 200:
+            return {PART: None}
+        problem = f"the health check {url} of the leader '{leader}' returned status {status}"
+        return {PART: f"{problem}: check the leader's log and its -server.advertise-url"}
 
 
 def on_leader(action: str = "") -> Callable[[Handler], Handler]:
@@ -285,13 +328,13 @@ STAMP = PREFIX + "Stamp"  # how recent a copy must be to show what was written
 
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
 _WORDS: Mapping[type[httpx.HTTPError], str] = {
-    httpx.PoolTimeout: "too many writes to it are in progress",
-    httpx.ConnectTimeout: "it does not respond in time",
+    httpx.PoolTimeout: "too many forwarded requests are already in progress",
+    httpx.ConnectTimeout: "the connection attempt timed out",
     httpx.ReadError: "the connection was lost",
     httpx.WriteError: "the connection was lost",
 }
 TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # how long to wait for a response is up to the caller
-_TRUST = "With a ring key, nodes learn each other's certificates"
+_TRUST = "With a gossip encryption key (ring_keys), nodes learn and trust each other's TLS certificates automatically"
 
 # RFC 9110 section 7.6.1, and similar headers that older programs send.
 _HOP_BY_HOP = frozenset(

@@ -43,6 +43,8 @@ from acme_manager.services.invitations import Invitation
 routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")
 event_routes = Blueprint("events", __name__, url_prefix="/api/v1/events")
+discovery_routes = Blueprint("discovery", __name__, url_prefix="/api/v1/discovery")
+# Agents use this older path, because servers of earlier releases have no other.
 finding_routes = Blueprint("findings", __name__, url_prefix="/api/v1/findings")
 
 _WAIT, _LONGEST = "25", 300  # seconds
@@ -52,17 +54,20 @@ _PART = 64 * 1024  # bytes to read at a time
 
 
 class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """What the caller has seen, and how long to wait."""
+    """The query string of GET `/api/v1/events`."""
 
-    digest: Annotated[str, Meta(description="From the previous response; without it, the response is immediate")] = ""
-    wait: Annotated[float, Meta(ge=0, le=300, description="Seconds to wait for a change")] = 25
+    digest: Annotated[
+        str, Meta(description="The `digest` of the previous response; without it, the server responds immediately")
+    ] = ""
+    wait: Annotated[float, Meta(ge=0, le=300, description="Maximum number of seconds to wait for a change")] = 25
     certificate: Annotated[
-        list[str], Meta(description="The name of a certificate, or `issuer/domain`; repeat it for several")
+        list[str],
+        Meta(description="Only this certificate, by name or as `issuer/domain`; repeat the parameter for several"),
     ] = []
 
 
 class ChangedCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate as it is now. `updated_at` is in Unix milliseconds."""
+    """The current version of a certificate. `updated_at` is in Unix milliseconds."""
 
     issuer: str
     domain: str
@@ -72,12 +77,13 @@ class ChangedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether anything differs from what the caller has seen; if so, all current certificates of the owner.
+    """Whether the owner's certificates have changed since the caller's `digest`; if so, all current certificates.
 
-    `digest` is the sum, in 128 bits, of the first 16 bytes of the SHA-256 of `key NUL fingerprint NUL updated_at` of
-    each certificate, in hexadecimal. `key` is `owner/name`, or `owner/issuer/domain` for certificates without a name.
+    Send `digest` with the next request. To compute it yourself, take the first 16 bytes of the SHA-256 of `key NUL
+    fingerprint NUL updated_at` for each certificate, add them modulo 2^128, and write the sum in hexadecimal. `key` is
+    `owner/name`, or `owner/issuer/domain` for a certificate without a name.
 
-    `redeliver` has the destinations that agents shall deliver to again, with the time of that wish in Unix
+    `redeliver` lists the destinations for which a new delivery was requested, with the time of the request in Unix
     milliseconds.
     """
 
@@ -88,13 +94,16 @@ class EventsAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a host reports about a certificate.
+    """The deployment status of a certificate on one host, as reported by the host's agent.
 
-    `use` is what pages say: `current` (served), `installed` or `unseen` (not verified), `arriving` (on its way),
-    `old_served`, `not_installed` or `refused` (old one served), `not_served`. `current` says whether the installed
-    certificate is the one that the server has. `served` is included if the agent has looked at a service, and `unseen`
-    instead if it can't see what that shows. `listed` says whether the host's agent would request the certificate again
-    if it were deleted. Times are in RFC 3339; `reported_at` is by the server's clock.
+    Times are in RFC 3339. `reported_at` uses the server's clock.
+
+    - `use`: the status. `current` (deployed), `installed` or `unseen` (not verified), `arriving` (deploying),
+      `old_served`, `not_installed` or `refused` (outdated on host), `not_served` (the endpoint check failed).
+    - `current`: true if the host has installed the latest version of the certificate.
+    - `served`: the result of the agent's TLS probe, if it probed a service.
+    - `unseen`: why the agent could not verify the deployment; replaces `served`.
+    - `listed`: true if the agent would request the certificate again after a deletion.
     """
 
     host: str
@@ -118,14 +127,14 @@ HostsAnswer = list[HostAnswer]
 @describe({204: Nothing}, body=Report, problems=(*WRITE, 500))
 @on_leader()
 async def take_report() -> Response:
-    """Report which certificates a host has.
+    """Report the certificates that are deployed on a host.
 
-    Says what is installed on the host and what its services present. Replaces the host's previous report, as far as the
-    token sees its certificates. Any scope except `report` is sufficient.
+    Agents report which certificates are installed and which certificates their services present. The report replaces
+    the host's previous report for the certificates that the token can see. Any scope except `report` is sufficient.
 
-    At most 1000 certificates and 512 KiB per host, 10,000 hosts per owner and 32 MiB in total are kept, until somebody
-    dismisses the host in the UI. A host that has been silent for seven days counts no longer, and makes room for
-    others.
+    Limits: 1,000 certificates and 512 KiB per host, 10,000 hosts per owner, and 32 MiB in total. A report is kept until
+    the host is removed on the Hosts page. A host that has not reported for seven days no longer counts, and its report
+    can be dropped to make room for other hosts.
     """
     caller, report = require_token(), await read_body(Report)
     sees = partial(services().hosts.covers, caller.read_access, caller.username) if caller.read_access.limited else None
@@ -133,37 +142,58 @@ async def take_report() -> Response:
     return Response(b"", 204)
 
 
-@finding_routes.post("")
+@discovery_routes.post("")
 @describe({204: Nothing}, body=Findings, problems=(*WRITE, 403, 409))
 @on_leader()
-async def take_findings() -> Response:
-    """Tell which certificates were seen, whoever issued them.
+async def submit_discovered_certificates() -> Response:
+    """Submit discovered certificates.
 
-    Requires the scope `report`, which every other scope includes. What nobody sees for 30 days is forgotten, and what a
-    public log has when it expires. At most 50,000 are kept for each owner.
+    Adds certificates from any CA, such as the results of a network scan, to the Discovery page. Requires the scope
+    `report`, which every other scope includes.
 
-    A source belongs to the token that reports it: `complete` never removes what another valid token has reported.
+    A certificate is removed when no source has reported it for 30 days. A certificate from a Certificate Transparency
+    log is removed when it expires. At most 50,000 are kept for each owner. `complete` never removes certificates that
+    another valid token has submitted.
     """
+    return await _store_discovered_certificates()
+
+
+@finding_routes.post("")
+@describe({204: Nothing}, body=Findings, problems=(*WRITE, 403, 409), deprecated=True)
+@on_leader()
+async def take_findings() -> Response:
+    """Submit discovered certificates under the old path.
+
+    Deprecated: use POST `/api/v1/discovery`, which takes the same body.
+    """
+    return await _store_discovered_certificates()
+
+
+async def _store_discovered_certificates() -> Response:
     caller = require_token(Scope.REPORT)
-    await services().sightings.take(caller.username, await read_body(Findings, strict=True), reporter=caller.id)
+    discovered = await read_body(Findings, strict=True)
+    await services().sightings.take(caller.username, discovered, reporter=caller.id)
     return Response(b"", 204)
 
 
 @routes.get("/reports")
 @describe({200: HostsAnswer}, query=OneCertificate, problems=(400, 401, 403, 404, 503))
 async def list_hosts() -> Response:
-    """List the hosts that have a certificate.
+    """List the hosts on which a certificate is deployed.
 
-    Says for each host which certificate is installed, whether it is the current one, and whether it is served, as
-    reported by the host's agent. Specify `issuer` and `domain`, or `name`. Requires the scope `read`.
+    Shows for each host which version is installed, whether that is the latest version, and whether a service presents
+    it, as reported by the host's agent. Specify `issuer` and `domain`, or `name`. Requires the scope `read`.
     """
     caller = require_token(Scope.READ)
     issuer, domain, name = (current_request().args.get(one, "") for one in ("issuer", "domain", "name"))
     if not name and not (issuer and domain):
-        raise InvalidRequest("missing 'issuer' and 'domain', or 'name'", "domain" if issuer else "issuer")
+        raise InvalidRequest(
+            "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
+            "domain" if issuer else "issuer",
+        )
     certificate = services().certificates.find(CertificateId(caller.username, issuer, domain, name), caller.read_access)
     if not services().worker_runs.has_ended(HOSTS):  # agents delete what no other host lists
-        raise Unavailable("what hosts have reported has not been read from storage yet", 1.0)
+        raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
     return answer([_shown(certificate, host, one) for host, one in services().reports.of(certificate.id)])
 
 
@@ -187,15 +217,14 @@ def _shown(certificate: Certificate, host: HostReport, installed: Installed) -> 
 @event_routes.get("")
 @describe({200: EventsAnswer}, query=EventsQuery, problems=(400, 401, 503))
 async def wait_for_change() -> Response:
-    """Wait for a change to the owner's certificates.
+    """Wait for a change to the owner's certificates (long polling).
 
-    The response arrives when a certificate is added, changed or removed, or after `wait` seconds (0 to 300, default
-    25). It is immediate if `digest` is missing or out of date. If the node shuts down, the response arrives early: ask
-    again. If the token is revoked or expires meanwhile, the wait ends with 401. Every node answers from its own copy.
+    The server responds when a certificate is added, changed or removed, or after `wait` seconds (0 to 300, default 25).
+    It responds immediately if `digest` is missing or out of date. If the node shuts down, it responds early: repeat the
+    request. If the token is revoked or expires during the wait, the response is 401. Any node can answer.
 
-    With `certificate`, which may be repeated, all of that is about these certificates only.
-
-    `redeliver` is there if somebody has selected *Deliver again* within the last ten minutes.
+    Use `certificate`, which may be repeated, to watch only specific certificates. The response contains `redeliver` if
+    a user has requested a new delivery to a destination within the last ten minutes.
     """
     request, caller = current_request(), require_any_token()
     seconds, known = _seconds(request.args.get("wait") or _WAIT), request.args.get("digest", "")
@@ -230,28 +259,29 @@ def _seconds(text: str) -> float:
 @package_routes.get("/<path:name>")
 @describe({200: File}, security=(), problems=(404, 503))
 async def package(name: str) -> Response:
-    """Get a package of the agent.
+    """Download an agent package.
 
-    Any file of the folder that apt, dnf and zypper read as a repository.
+    Serves the files of the package repository for apt, dnf and zypper.
     """
     if current_request().is_marked(NO_ROOM):
-        raise Busy("this node has too many connections")
+        raise Busy("this node has too many open connections: retry in a few seconds, or use another node")
     packages = services().agent_packages
     try:
         response = await send_from_directory(packages.folder, name, conditional=True)
     except NoFile:
         if packages.folder.is_dir():
             raise
-        raise NotFound(f"this server has no packages of the agent: {how_to_add('agent')}") from None
+        raise NotFound(f"this server has no agent packages to offer: {how_to_add('agent')}") from None
     response.response.buffer_size = _PART  # type: ignore[attr-defined]
     response.timeout = TRANSFER
     return response
 
 
 class HostCodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The certificate that a code is for: its owner, all its names, and its entry in `client-config.yml`.
+    """The certificate that an enrollment token is for, and the host's new API token.
 
-    `token` is the host's new one, if it needs one. `key_type` is the type of the certificate's key, such as `ec256`.
+    `names` are the certificate's names, `certificate` is its entry for `client-config.yml`, and `key_type` is its key
+    type, such as `ec256`. `token` is empty if the host keeps its existing API token.
     """
 
     owner: str
@@ -265,9 +295,10 @@ class HostCodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
 @describe({200: Text}, security=(), problems=(404, 409, 429, 503))
 @on_leader("ring.join")
 async def take_invitation(id: str) -> Response:
-    """Hand out an invitation.
+    """Redeem an invitation for a new cluster node.
 
-    For `acme-manager-server join`: returns what `invite` has encrypted for a new node, once and within an hour.
+    Used by `acme-manager-server join`. Returns the encrypted data that `acme-manager-server invite` has prepared for
+    the new node. An invitation works once, and expires after one hour.
     """
     invitation = await find_invitation(id)
     current_request().audited = invitation.node
@@ -279,11 +310,14 @@ async def take_invitation(id: str) -> Response:
 @describe({200: HostCodeAnswer}, body=HostParams, security=(), problems=(*WRITE, 404, 409, 429))
 @on_leader("host.join")
 async def admit_host() -> Response:
-    """Let a host in.
+    """Enroll a host.
 
-    For `acme-manager-client setup`: returns what a host's code is for, and if `host` is given, a token that reads this
-    certificate and no other, once and within an hour. A host that already has a token sends it: then that one reaches
-    the certificate from now on, and `token` is empty. With `trouble`, a host only says why it can't use the code yet.
+    Used by `acme-manager-client setup`. Returns the certificate that the enrollment token (`code`) is for. If `host` is
+    set, the response also contains a new API token that can read only this certificate. An enrollment token works once,
+    and expires after one hour.
+
+    A host that already has an API token sends it in `Authorization`: that token gains access to the certificate, and
+    `token` in the response is empty. With `trouble`, the host only reports why it can't be enrolled yet.
     """
     params, request, codes = await read_body(HostParams), current_request(), services().host_codes
     present = require_token() if sends_token() else None
@@ -327,7 +361,11 @@ async def find_invitation(id: str) -> Invitation:
     invitations, source = services().invitations, current_source()
     now, again = trio.current_time(), invitations.missing.get(id)
     if not again and (wait := invitations.wrong.wait(*source, now)) > 0:
-        raise RateLimited("too many wrong codes from your address: try again in a minute", wait)
+        raise RateLimited(
+            "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the code, "
+            "and try again in a minute",
+            wait,
+        )
     try:
         return await invitations.find(id)
     except NotFound:

@@ -31,10 +31,10 @@ rate_limit_routes = Blueprint("rate_limits", __name__)
 
 
 class RateLimit(msgspec.Struct, frozen=True, kw_only=True):
-    """What an owner has used of the limit for one certificate.
+    """An owner's usage of this server's order rate limit for one certificate.
 
-    Times look like `2025-02-09 11:09:01 +0000 UTC`. `Remaining` is the time until the window ends: `1h5m`, `5m10s`,
-    `10s`, or `expired`.
+    Times look like `2025-02-09 11:09:01 +0000 UTC`. `Remaining` is the time until the rate limit window ends: `1h5m`,
+    `5m10s`, `10s`, or `expired`.
     """
 
     Owner: str
@@ -52,7 +52,10 @@ RateLimitsAnswer = list[RateLimit]
 
 
 class IssuerHealthAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of this node's last health check of a CA. `warning` says why renewals there are going to fail."""
+    """The result of this node's latest health check of a CA.
+
+    `warning` describes a problem that will make future renewals at this CA fail.
+    """
 
     ok: bool
     error: str = ""
@@ -62,10 +65,10 @@ class IssuerHealthAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_default
 
 
 class BudgetAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is left of a rate limit: `left` of `count`.
+    """The remaining capacity of one of a CA's rate limits: `left` out of `count`.
 
-    `about` is a domain, a name or a set of names, and is omitted for the limit of our account. If nothing is left,
-    `next_free` is when the next order is possible.
+    `about` is the domain, name or set of names that the limit applies to, and is omitted for the limit of the ACME
+    account. If the limit is used up, `next_free` is when the next order is possible.
     """
 
     limit: str
@@ -76,18 +79,23 @@ class BudgetAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class PauseAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Until when the CA has told us not to order; without `about`, this applies to all orders."""
+    """A pause that a CA has imposed with a rate limit error: no orders are placed before `until`.
+
+    `about` is the affected domain or name. Without `about`, the pause applies to all orders.
+    """
 
     about: str = ""
     until: str
 
 
 class IssuerAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A CA.
+    """An issuer: a configured CA. Empty fields are omitted, and times are in RFC 3339.
 
-    `limits` are its rate limits as configured. `budget` is what is left of our account's limit, and of any others that
-    are nearly used up. Empty fields are omitted: `health` before the first check, `account` if it is unknown. Times are
-    in RFC 3339. A `restricted` issuer is only for tokens and teams that name it in their `issuers`.
+    - `account`: this server's account at the CA, if known.
+    - `restricted`: true if only tokens and teams that list the issuer in their `issuers` may use it.
+    - `health`: the latest health check; missing before the first check.
+    - `limits`: the CA's rate limits, as configured.
+    - `budget`: the remaining capacity of the account's rate limit, and of other limits that are nearly used up.
     """
 
     name: str
@@ -109,8 +117,8 @@ IssuersAnswer = list[IssuerAnswer]
 async def list_issuers() -> Response:
     """List issuers.
 
-    Returns all issuers with the API key, and with a token those that it may use. What is left for single domains and
-    names is shown only with the API key, as they may be another owner's.
+    Returns all issuers with the admin API key, or the issuers that the token may use. Rate limit usage per domain or
+    name is shown only with the admin API key, because the names may belong to other owners.
     """
     caller = require_caller()
     return answer([record for record, _, _ in await issuer_records(issuers_of(caller), names=caller is None)])
@@ -119,9 +127,9 @@ async def list_issuers() -> Response:
 @routes.get("/<name>/trust")
 @describe({200: Trust}, security=(), problems=(404, 503))
 async def trust(name: str) -> Response:
-    """Show whom to trust.
+    """Get the trust bundle of a private CA.
 
-    For an issuer of the type `vault-pki`: its root certificates, and lists of what was revoked, in PEM.
+    Returns the root certificates and the CRLs, in PEM, of an issuer of the type `vault-pki`.
     """
     return answer(await services().private_cas.trust_bundle(name))
 
@@ -129,9 +137,9 @@ async def trust(name: str) -> Response:
 @routes.get("/<name>/root.crt")
 @describe({200: File}, security=(), problems=(404, 503))
 async def root(name: str) -> Response:
-    """Get the root certificates of a CA of the house.
+    """Download the root certificates of a private CA.
 
-    In one file (PEM), which phones, browsers and Windows offer to install.
+    Returns one PEM file with a content type that makes phones, browsers and Windows offer to install it.
     """
     bundle = await services().private_cas.trust_bundle(name)
     return Response(bundle.roots, content_type="application/x-x509-ca-cert")
@@ -175,10 +183,10 @@ def _shown(config: IssuerConfig, facts: IssuerFacts | None, budget: IssuerBudget
 @rate_limit_routes.get("/ratelimits")
 @describe({200: RateLimitsAnswer, 303: Nothing}, security=(API_KEY, BEARER), problems=(401, 503))
 async def rate_limits() -> Response:
-    """Show the usage of the rate limits.
+    """Show the usage of this server's order rate limits.
 
-    Returns the orders that count towards a limit: with the API key those of all owners, with a token its owner's.
-    Browsers are redirected to the corresponding page.
+    Returns the number of recent orders per certificate: for all owners with the admin API key, or for the token's
+    owner. Browsers are redirected to the Rate limits page.
     """
     if is_browser():
         return lead_to("ui/ratelimits")

@@ -35,16 +35,16 @@ _CHANGED = dict.fromkeys((*_TIMES, "renewal_count"), "issued_at") | {"updated_at
 
 
 class TimeSpan(msgspec.Struct, frozen=True, kw_only=True):
-    """A start and an end, in RFC 3339."""
+    """A time window: `start` and `end`, in RFC 3339."""
 
     start: str
     end: str
 
 
 class Suggested(TimeSpan, frozen=True, kw_only=True):
-    """When the CA suggests renewing a certificate (RFC 9773).
+    """The renewal window that the CA suggests for a certificate (ARI, RFC 9773).
 
-    `explanation` is a page of the CA about the reason, and `ask_again` is when the CA will be asked again.
+    `explanation` is the URL of the CA's page about the reason. `ask_again` is when the server will next query the CA.
     """
 
     explanation: str = ""
@@ -52,14 +52,16 @@ class Suggested(TimeSpan, frozen=True, kw_only=True):
 
 
 class RenewalAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """When a certificate will be renewed, and why.
+    """When and why a certificate will be renewed. Empty fields are omitted, and times are in RFC 3339.
 
-    `code` is the reason for programs: `window`, `share`, `stored`, `ari`, `ari_late`, `last_moment`, `retry`,
-    `calendar`, `overridden`, `forced`, `held` (by an operation), `no_issuer` or `unknown`. `cure` says what resolves
-    the `cause` of a failure: `time`, `another_ca` or a `person`. `waits_for` is the CA's rate limit that currently
-    prevents the renewal. `new_key_wanted` is true while an operation replaces a key that belongs to the certificate's
-    host, or that key gets no certificate: the host must generate a new one and send a new CSR. Empty fields are
-    omitted; times are in RFC 3339.
+    - `reason`: how the renewal time was chosen, as text.
+    - `code`: the same as a code: `window`, `share`, `stored`, `ari`, `ari_late`, `last_moment`, `retry`, `calendar`,
+      `overridden`, `forced`, `held` (by a bulk operation), `no_issuer` or `unknown`.
+    - `cause`: the category of the last failure.
+    - `cure`: what resolves the failure: `time` (waiting), `another_ca`, or `person` (a manual fix).
+    - `waits_for`: the CA's rate limit that currently delays the renewal.
+    - `new_key_wanted`: true if the host must generate a new key and send a new CSR, because a bulk operation replaces
+      the key or the key was refused.
     """
 
     code: str
@@ -77,14 +79,15 @@ class RenewalAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ListedCertificate(Certificate, frozen=True, kw_only=True):
-    """A certificate in a list. Fields with a zero value are omitted.
+    """The metadata of a certificate in a list. Empty fields are omitted.
 
-    `key_disclosed` is true if others may have seen its private key, because somebody pasted that into a request: update
-    the certificate with a CSR of a new key. It also needs one if it has `revoked_at`: whoever has its key has had it
-    revoked. `others` are valid beside it, `serial:issued:expires,…` in Unix milliseconds, with `:replaced` if an ACME
-    client has said so.
-    `lookalikes` are names of other certificates that differ only by blanks, case or Unicode's spelling. `versions` are
-    the latest ones in storage and all that are still valid, newest first, if requested.
+    - `key_disclosed`: true if the private key is exposed because it was pasted into a request. Update the certificate
+      with a CSR for a new key.
+    - `revoked_at`: set if the holder of the private key has revoked the certificate. The certificate needs a new key.
+    - `others`: other versions that are still valid, as `serial:issued:expires,…` in Unix milliseconds. `:replaced` is
+      appended if an ACME client has reported that it replaced the version.
+    - `lookalikes`: other certificates whose names differ only in spaces, case or Unicode normalization.
+    - `versions`: with `versions=true`, the latest stored versions and all valid versions, newest first.
     """
 
     renewal: RenewalAnswer
@@ -97,7 +100,7 @@ MetadataAnswer = list[ListedCertificate]
 
 
 class OriginalCertificate(ListedCertificate, frozen=True, kw_only=True):
-    """A listed certificate with the challenges that apply to it: its own, or those of its issuer."""
+    """The metadata of a certificate, with the challenge settings in effect: its own, or the issuer's defaults."""
 
     EffectiveDNSChallenge: str
     EffectiveHTTPChallenge: str
@@ -112,31 +115,37 @@ _SORTS = {"enum": ["", *(f"{sign}{field}" for field in SORTABLE for sign in ("",
 _LARGEST = 999_999_999
 
 
-NameParameter = Annotated[str, Meta(description="The name that it was given here")]
+NameParameter = Annotated[str, Meta(description="The certificate's `name`, if it was requested with a name")]
 
 
 class OneCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """Which certificate: `issuer` and `domain`, or `name`."""
+    """The query string that identifies a certificate: `issuer` and `domain`, or `name`."""
 
-    issuer: Annotated[str, Meta(description="The issuer that it was requested from")] = ""
-    domain: Annotated[str, Meta(description="Its main name")] = ""
+    issuer: Annotated[str, Meta(description="The certificate's issuer, as named in the server's configuration")] = ""
+    domain: Annotated[str, Meta(description="The certificate's primary domain")] = ""
     name: NameParameter = ""
 
 
 class MetadataQuery(OneCertificate, frozen=True, kw_only=True):
-    """Filters, sort order and page of the metadata list."""
+    """The query string of GET `/api/v1/certificate/metadata`: filters, sort order and paging."""
 
-    q: Annotated[str, Meta(description="Any part of its names, issuer, labels or serial number")] = ""
-    label: Annotated[list[str], Meta(description="A label, or `label=value`; repeat it for several")] = []
+    q: Annotated[
+        str, Meta(description="Only certificates whose names, issuer, labels or serial number contain this text")
+    ] = ""
+    label: Annotated[
+        list[str], Meta(description="Only certificates with this label (`key` or `key=value`); can be repeated")
+    ] = []
     sort: Annotated[
-        str, Meta(description="What to sort by; a leading `-` reverses the order", extra_json_schema=_SORTS)
+        str, Meta(description="The field to sort by; prefix it with `-` for descending order", extra_json_schema=_SORTS)
     ] = ""
-    limit: Annotated[int, Meta(ge=0, le=_LARGEST, description="The size of a page; 0 means all")] = 0
-    offset: Annotated[int, Meta(ge=0, le=_LARGEST, description="How many to leave out before the page")] = 0
+    limit: Annotated[
+        int, Meta(ge=0, le=_LARGEST, description="Maximum number of certificates per page; 0 means all")
+    ] = 0
+    offset: Annotated[int, Meta(ge=0, le=_LARGEST, description="Number of certificates to skip")] = 0
     after: Annotated[
-        str, Meta(description="Where the page before ended, from `next` in its `Link`; wins over `offset`")
+        str, Meta(description="The paging cursor from the `next` link in the previous response; overrides `offset`")
     ] = ""
-    versions: Annotated[bool, Meta(description="Include the versions in storage")] = False
+    versions: Annotated[bool, Meta(description="Include each certificate's stored versions")] = False
 
 
 class Cursor(msgspec.Struct, frozen=True, array_like=True):
@@ -197,7 +206,10 @@ class Listing:
             certificates, total = known.page(access, self._part(self.offset))
             page = ListingPage(certificates, self.offset, total)
         if self.versions and len(page.certificates) > _MOST_WITH_VERSIONS:
-            told = f"versions are read from storage: request at most {_MOST_WITH_VERSIONS} certificates at a time"
+            told = (
+                f"'versions=true' works for at most {_MOST_WITH_VERSIONS} certificates at a time: add "
+                f"'limit={_MOST_WITH_VERSIONS}' and fetch the list in pages"
+            )
             raise InvalidRequest(told, "limit")
         return page
 
@@ -300,7 +312,11 @@ def _read_cursor(text: str, sort: str) -> Cursor:
         cursor = msgspec.json.decode(text, type=Cursor)
         if type(cursor.value) is type(getattr(Certificate(), sort) if sort else ""):
             return cursor
-    raise InvalidRequest("'after' must be as in the Link of the page before, with the same 'sort'", "after")
+    raise InvalidRequest(
+        "invalid paging cursor in 'after': use the 'next' URL from the previous response's Link header unchanged, "
+        "with the same 'sort'",
+        "after",
+    )
 
 
 def _labels(certificate: Certificate) -> Mapping[str, str]:

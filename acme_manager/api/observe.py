@@ -55,12 +55,20 @@ class Observer:
     def __init__(self, registry: CollectorRegistry, tokens: Tokens) -> None:
         self._tokens = tokens
         self._total = Counter(
-            f"{PREFIX}_http_requests", "Requests answered", ["method", "path", "status_code"], registry=registry
+            f"{PREFIX}_http_requests",
+            "Number of HTTP requests answered, by method, route and status code",
+            ["method", "path", "status_code"],
+            registry=registry,
         )
         self._duration = Histogram(
-            f"{PREFIX}_http_request_duration_seconds", "Response time", ["method", "path"], registry=registry
+            f"{PREFIX}_http_request_duration_seconds",
+            "Time taken to answer HTTP requests, in seconds",
+            ["method", "path"],
+            registry=registry,
         )
-        self.in_flight = Gauge(f"{PREFIX}_http_requests_in_flight", "Requests being served", registry=registry)
+        self.in_flight = Gauge(
+            f"{PREFIX}_http_requests_in_flight", "Number of HTTP requests currently in progress", registry=registry
+        )
         self._counted = functools.cache(self._with_labels)  # to look them up takes a lock each time; there are few
 
     def _with_labels(self, method: str, path: str, status: int) -> tuple[Counter, Histogram]:
@@ -119,7 +127,10 @@ def note_request(services: Services, request: ApiRequest, view: object, response
     try:
         _note(services, request, view, response)
     except Exception:  # noqa: BLE001 the request has been served: its response must not suffer
-        _log.exception("request not recorded in the audit log", request_id=request.request_id)
+        _log.exception(
+            "request could not be recorded in the audit log; the request itself was not affected",
+            request_id=request.request_id,
+        )
 
 
 def note_plain(services: Services, request: ApiRequest) -> None:

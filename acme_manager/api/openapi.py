@@ -130,13 +130,22 @@ def document(app: Quart) -> dict[str, Any]:
         "info": {
             "title": "acme manager server",
             "version": __version__,
-            "description": "Obtains certificates from ACME CAs, stores them in Vault and delivers them.",
+            "description": (
+                "The API of ACME Manager, which obtains certificates from ACME CAs and private CAs, stores and renews "
+                "them, and deploys them to hosts."
+            ),
         },
         "paths": paths,
         "components": {
             "schemas": components,
             "securitySchemes": {
-                BEARER: {"type": "http", "scheme": "bearer", "description": "base64 of `id:secret`"},
+                BEARER: {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "description": (
+                        "An API token: the `token` field that `POST /api/v1/token` returns (base64 of `id:secret`)"
+                    ),
+                },
                 API_KEY: {"type": "apiKey", "in": "header", "name": "X-API-Key"},
             },
         },
@@ -214,7 +223,10 @@ def _add_limits(shape: type[attrs.AttrsInstance], properties: dict[str, Any]) ->
         if name not in properties:
             continue
         if properties[name].get("type") == "array":
-            properties[name] |= {"maxItems": most.elements, "description": f"At most {most.size} bytes together"}
+            properties[name] |= {
+                "maxItems": most.elements,
+                "description": f"At most {most.size} bytes for all elements together",
+            }
         else:
             properties[name]["maxLength"] = most.size
             if most.elements:

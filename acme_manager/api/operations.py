@@ -36,10 +36,10 @@ _LIMIT = 240.0  # seconds
 
 
 class CleanupAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What clean-up would do now.
+    """A preview of the storage cleanup: the actions that a cleanup run would take now.
 
-    `enabled` says whether it is turned on, and `complete` whether `actions` has everything. `totals` counts by action:
-    `keep`, `revoke`, `destroy`, `purge` and `skip`; `actions` does not list what is kept.
+    `enabled` says whether the cleanup is turned on. `totals` counts the actions by type: `keep`, `revoke`, `destroy`,
+    `purge` and `skip`. `actions` lists the actions except `keep`, and `complete` is false if that list was truncated.
     """
 
     enabled: bool
@@ -49,9 +49,10 @@ class CleanupAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IssuerPreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operation means for one CA. `limit` is the CA's rate limit that makes it take so long.
+    """The estimate of a bulk operation for one CA.
 
-    `room` is how many orders the CA's limit for our account allows now, null if it has none.
+    `seconds` is the estimated duration, and `limit` is the CA's rate limit that determines the duration. `room` is the
+    number of orders that the account's rate limit allows right now, or null if there is no such limit.
     """
 
     certificates: int
@@ -61,11 +62,11 @@ class IssuerPreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReaderAnswer(Reader, frozen=True, kw_only=True):
-    """A token that can read new keys. The `purpose` of a host's own token is `host`, and its name."""
+    """A token that can read the new private keys. A host's token has the `purpose` `host HOSTNAME`."""
 
 
 class FailureAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate for which the operation failed, and why."""
+    """A certificate that a bulk operation could not process, with the error and its category (`cause`)."""
 
     key: str
     cause: str
@@ -73,11 +74,13 @@ class FailureAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operation would do.
+    """A preview of a bulk operation. Nothing has been changed.
 
-    `formula` explains how `seconds` is estimated. `owners` has the hundred with the most certificates. `readers` can
-    read the new keys, if the reason is `keyCompromise`. `unable` has the first hundred certificates that can't get a
-    key of the `new_key_type`, and why; `per_day` is how many are replaced in a day, if that is spread over `days`.
+    - `seconds`: the estimated duration; `formula` explains the estimate.
+    - `owners`: the number of certificates per owner, for the 100 owners with the most.
+    - `readers`: with the reason `keyCompromise`, the tokens that can read the new keys.
+    - `unable`: the first 100 certificates that can't get a key of the `new_key_type`, with the reason.
+    - `per_day`: the number of certificates replaced per day, if the operation is spread over `days`.
     """
 
     total: int
@@ -93,7 +96,7 @@ class PreviewAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SelectorAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What certificates are selected by. Empty fields are omitted."""
+    """The filters that select the certificates of a bulk operation. Empty fields are omitted."""
 
     all: bool = False
     issuers: list[str] = []
@@ -107,16 +110,20 @@ class SelectorAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 class OperationAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An operation on many certificates, and its progress.
+    """A bulk operation and its progress. The fields from `unasked` on are omitted if empty.
 
-    Of the certificates that are `left`, `failed` have been tried and will be retried, and `waiting_for_host` need a key
-    that only their host can generate, or are renewed by an ACME client there. `unasked` may be added to these, once
-    their CAs have said when they want them renewed. `removed` were deleted before their turn: they are neither `done`
-    nor `left`. `unserved` are done, but their hosts do not serve them yet: the operation waits a day for that.
-    `spared` are done, but have earlier certificates that were not revoked, because an ACME client may still use them.
-    `failures` has at most a hundred, `spared` ones included. Only whoever starts the operation gets `warnings`, the
-    serial numbers that it does nothing about, and `readers`, the tokens that can read new keys after `keyCompromise`.
-    Fields from `unasked` on are omitted if empty. The `failures` of a drill are those that were not reached.
+    - `left`: certificates that are not done yet, including `failed` and `waiting_for_host`.
+    - `failed`: certificates whose last attempt failed; they will be retried.
+    - `waiting_for_host`: certificates that wait for their host to generate a key, or for an ACME client to renew.
+    - `unasked`: certificates that may still be selected once their CA has returned renewal information (ARI).
+    - `removed`: certificates that were deleted before their turn; they count as neither `done` nor `left`.
+    - `unserved`: certificates that are done but not yet deployed on their hosts; the operation waits up to one day.
+    - `spared`: certificates that are done, but whose earlier versions were not revoked because an ACME client may still
+      use them.
+    - `failures`: up to 100 failed or spared certificates. For a drill, the certificates that were not deployed.
+    - `warnings`: requested serial numbers that the operation ignores. Only in the response that starts the operation.
+    - `readers`: after `keyCompromise`, the tokens that can read the new keys. Only in the response that starts the
+      operation.
     """
 
     id: str
@@ -157,14 +164,15 @@ OperationsAnswer = list[OperationAnswer]
 @on_leader("operation.start")
 @for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
 async def replace() -> Response:
-    """Replace many certificates.
+    """Replace certificates and their keys in bulk.
 
-    Reissues each selected certificate with a new key; with `revoke`, the old one is then revoked, except where an ACME
-    client may still use it. A certificate requested with a CSR is reissued with that CSR, unless `reason` is
-    `keyCompromise`. Then `readers` are the tokens that can read the new keys; those in `end_tokens` are revoked first.
+    Reissues each selected certificate with a new key. With `revoke`, the old certificate is then revoked, unless an
+    ACME client may still use it. A certificate that was requested with a CSR is reissued with the same CSR, unless
+    `reason` is `keyCompromise`.
 
-    With `preview`, nothing is done, and the response says what would be. Unknown fields are refused, because a misspelt
-    filter would select too much.
+    With `keyCompromise`, `readers` in the response lists the tokens that can read the new keys, and the tokens in
+    `end_tokens` are revoked first. With `preview`, nothing is changed, and the response is an estimate. Unknown fields
+    are refused, because a misspelled filter would select too many certificates.
     """
     return await _begin(OperationKind.REPLACE)
 
@@ -173,10 +181,10 @@ async def replace() -> Response:
 @on_leader("operation.start")
 @for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
 async def renew() -> Response:
-    """Renew many certificates now.
+    """Renew certificates in bulk.
 
-    Renews each selected certificate as usual, but without waiting until it is due. With `preview`, nothing is done, and
-    the response says what would be.
+    Renews each selected certificate now, without waiting until it is due. With `preview`, nothing is changed, and the
+    response is an estimate.
     """
     return await _begin(OperationKind.RENEW)
 
@@ -185,10 +193,11 @@ async def renew() -> Response:
 @on_leader("operation.start")
 @for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
 async def revoke() -> Response:
-    """Revoke and delete many certificates.
+    """Revoke and delete certificates in bulk.
 
-    Does the same to each selected certificate as `DELETE …?revoke=true`. An earlier one that `serials` names is revoked
-    alone, and the current one stays. With `preview`, nothing is done, and the response says what would be.
+    Has the same effect on each selected certificate as `DELETE …?revoke=true`. If `serials` names an earlier version of
+    a certificate, only that version is revoked, and the current version stays. With `preview`, nothing is changed, and
+    the response is an estimate.
     """
     return await _begin(OperationKind.REVOKE)
 
@@ -197,11 +206,11 @@ async def revoke() -> Response:
 @on_leader("operation.start")
 @for_administrators({200: PreviewAnswer, 202: OperationAnswer}, body=OperationParams, problems=_WRITE)
 async def move() -> Response:
-    """Move many certificates to another CA.
+    """Migrate certificates to another CA in bulk.
 
-    Renews each selected certificate at the issuer `to`, which also renews it from then on. Its `issuer`, and thus its
-    address, stays: `issued_by` and `moved_to` change. With `preview`, nothing is done, and the response says what would
-    be.
+    Renews each selected certificate at the issuer `to`, which also handles all later renewals. The certificate's
+    `issuer` field and its API path stay the same; `issued_by` and `moved_to` show the new issuer. With `preview`,
+    nothing is changed, and the response is an estimate.
     """
     return await _begin(OperationKind.MOVE)
 
@@ -210,10 +219,10 @@ async def move() -> Response:
 @on_leader("certificate.label")
 @for_administrators({200: ChangedMany}, body=LabelParams, problems=_WRITE)
 async def label() -> Response:
-    """Change the labels of many certificates.
+    """Change the labels of certificates in bulk.
 
-    No certificate is ordered. With `preview`, nothing is done, and `changed` says how many would be. If not all could
-    be changed in time, `left` says how many are: send the request again.
+    No certificate is reissued. With `preview`, nothing is changed, and `changed` is the number of certificates that
+    would be changed. If `left` is not 0, time ran out: repeat the request to process the remaining certificates.
     """
     return answer(await label_noted(await read_body(LabelParams, strict=True)))
 
@@ -233,12 +242,14 @@ async def label_noted(params: LabelParams) -> ChangedMany:
 @on_leader("certificate.transfer")
 @for_administrators({200: ChangedMany}, body=OperationParams, problems=_WRITE)
 async def transfer() -> Response:
-    """Transfer many certificates to another owner.
+    """Transfer certificates to another owner in bulk.
 
-    The owner `to` gets each selected certificate with its private key, and the old one keeps nothing of it. No
-    certificate is ordered. Those of ACME clients and of hosts that report them stay: `errors` says what to do there.
-    With `preview`, nothing is done, and `changed` says how many would be. If not all could be transferred in time,
-    `left` says how many are: send the request again.
+    The owner `to` gets each selected certificate with its private key, and the previous owner loses access. No
+    certificate is reissued. Certificates that belong to ACME clients or are deployed by agents are not transferred:
+    `errors` says what to do about them.
+
+    With `preview`, nothing is changed, and `changed` is the number of certificates that would be transferred. If `left`
+    is not 0, time ran out: repeat the request to process the remaining certificates.
     """
     return answer(await transfer_noted(await read_body(OperationParams, strict=True)))
 
@@ -264,9 +275,9 @@ async def transfer_noted(params: OperationParams) -> ChangedMany:
 @routes.get("")
 @for_administrators({200: OperationsAnswer}, problems=(401, 503))
 async def list_operations() -> Response:
-    """List operations.
+    """List bulk operations.
 
-    Returns all unfinished operations and the last fifty finished ones, newest first.
+    Returns all unfinished operations and the last 50 finished operations, newest first.
     """
     return answer([await operation_record(one) for one in services().operations.list()])
 
@@ -274,7 +285,7 @@ async def list_operations() -> Response:
 @routes.get("/<id>")
 @for_administrators({200: OperationAnswer}, problems=(401, 404, 503))
 async def get_operation(id: str) -> Response:
-    """Show the progress of an operation."""
+    """Show the progress of a bulk operation."""
     return answer(await operation_record(services().operations.get(id)))
 
 
@@ -282,9 +293,9 @@ async def get_operation(id: str) -> Response:
 @on_leader("operation.pause")
 @for_administrators({200: OperationAnswer}, problems=_WRITE)
 async def pause(id: str) -> Response:
-    """Pause an operation.
+    """Pause a bulk operation.
 
-    Nothing more is started until you resume it; certificates in progress are finished.
+    Certificates in progress are finished. No further certificates are processed until you resume the operation.
     """
     return await _change(id, OperationState.PAUSED)
 
@@ -293,7 +304,7 @@ async def pause(id: str) -> Response:
 @on_leader("operation.resume")
 @for_administrators({200: OperationAnswer}, problems=_WRITE)
 async def resume(id: str) -> Response:
-    """Resume a paused operation."""
+    """Resume a paused bulk operation."""
     return await _change(id, OperationState.RUNNING)
 
 
@@ -301,9 +312,10 @@ async def resume(id: str) -> Response:
 @on_leader("operation.abort")
 @for_administrators({200: OperationAnswer}, problems=_WRITE)
 async def abort(id: str) -> Response:
-    """Abort an operation.
+    """Abort a bulk operation.
 
-    Nothing more is started, and you can't resume it; certificates in progress are finished.
+    Certificates in progress are finished, and the remaining certificates are skipped. An aborted operation can't be
+    resumed.
     """
     return await _change(id, OperationState.ABORTED)
 
@@ -366,9 +378,10 @@ async def operation_record(operation: Operation, **more: Any) -> OperationAnswer
 @on_leader()
 @for_administrators({200: CleanupAnswer}, problems=(401, 503, 504))
 async def preview() -> Response:
-    """Preview the clean-up.
+    """Preview the storage cleanup.
 
-    Returns what clean-up would do now, whether or not it is enabled. Changes nothing.
+    Returns the old certificate versions that the cleanup would revoke or destroy now, whether or not the cleanup is
+    enabled. Changes nothing.
     """
     cleanup, report = services().cleanup, CleanupReport(_LINES)
     with trio.fail_after(_LIMIT):

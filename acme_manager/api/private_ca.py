@@ -30,7 +30,7 @@ _ONE_CRL = re.compile(r"\s*-----BEGIN X509 CRL-----[^-]*-----END X509 CRL-----\s
 class RevokeParams:
     """The certificate to revoke: either its `serial` number in hex, or the `certificate` in PEM.
 
-    `force` revokes a serial number that neither the server nor the CA has a record of.
+    Set `force` to revoke a serial number even if neither the server nor the CA has a record of it.
     """
 
     serial: str = ""
@@ -40,14 +40,22 @@ class RevokeParams:
 
 @attrs.frozen(kw_only=True)
 class RestoreRevocationsParams:
-    """Either the `serials` (hex) that a new CRL lacks, to ask about them, or the earlier `crl` (PEM) that has them."""
+    """The revocations that are missing from a private CA's new CRL. Send one of the two fields.
+
+    `serials` (hex) only asks which of the missing certificates have expired. `crl` (PEM) is the earlier CRL, from which
+    the server restores the missing revocations.
+    """
 
     serials: tuple[str, ...] = ()
     crl: str = ""
 
 
 class RestoreRevocationsAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """`droppable` are the serial numbers (hex) that a new CRL may lack. `restored` counts those revoked again."""
+    """The result of restoring revocations from an earlier CRL.
+
+    `droppable` lists the serial numbers (hex) that a new CRL may safely omit. `restored` is the number of certificates
+    that were revoked again.
+    """
 
     droppable: list[str]
     restored: int
@@ -55,14 +63,17 @@ class RestoreRevocationsAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class RetireRootParams:
-    """The SHA-256 `fingerprint` of a root. `force` retires the root although certificates under it are in use."""
+    """The root certificate to retire, by its SHA-256 `fingerprint`.
+
+    Set `force` to retire the root even if certificates that chain to it are still in use.
+    """
 
     fingerprint: str = ""
     force: bool = False
 
 
 class RootAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A root of a private CA. `signs` is true if new certificates chain to it. Times are in RFC 3339."""
+    """A root certificate of a private CA. `signs` is true if new certificates chain to it. Times are in RFC 3339."""
 
     subject: str
     fingerprint: str
@@ -95,16 +106,17 @@ async def revoke_by_serial_or_pem(name: str) -> Response:
 async def restore_revocations(name: str) -> Response:
     """Restore revocations from an earlier CRL.
 
-    Agents call this when a new CRL lacks serial numbers that their installed CRL lists. With `serials`, nothing is
-    revoked, and the response says which of them have expired. With `crl`, the server revokes the others again. Any
-    token may send a CRL, because only a CRL that the CA has signed has an effect. The body may have up to 16 MiB.
+    Agents call this route when a new CRL lacks serial numbers that their installed CRL lists. With `serials`, nothing
+    is revoked, and the response says which of these certificates have expired. With `crl`, the server revokes the
+    unexpired certificates again. Any token may send a CRL, because only a CRL signed by the CA has an effect. The body
+    may be up to 16 MiB.
     """
     request = current_request()
     request.audited = name
     require_caller()
     params = await _read_restore_params()
     if bool(params.crl) == bool(params.serials):
-        raise InvalidRequest("send either 'serials' or 'crl'", "crl")
+        raise InvalidRequest("send either 'serials' or 'crl': exactly one of the two fields is required", "crl")
     restored = 0
     if params.crl:
         result = await services().private_cas.restore_revocations(name, params.crl)
@@ -123,7 +135,7 @@ async def restore_revocations(name: str) -> Response:
 @routes.get("/<name>/roots")
 @for_administrators({200: list[RootAnswer]}, problems=(401, 404, 500, 503))
 async def list_roots(name: str) -> Response:
-    """List the roots of a private CA.
+    """List the root certificates of a private CA.
 
     The oldest root is first. Retired roots are included.
     """
@@ -134,9 +146,10 @@ async def list_roots(name: str) -> Response:
 @on_leader("issuer.add_root")
 @for_administrators({201: list[RootAnswer]}, problems=(401, 404, 409, 500, 503))
 async def add_root(name: str) -> Response:
-    """Create a new root for the built-in private CA.
+    """Create a new root certificate for the built-in private CA (root rotation).
 
-    Hosts get the root at once. It starts to sign after seven days, or when the earlier root is retired.
+    The new root is added to the trust bundle immediately. Certificates are issued under the new root after seven days,
+    or as soon as the previous root is retired.
     """
     current_request().audited = name
     await services().private_cas.add_root(name)
@@ -147,9 +160,9 @@ async def add_root(name: str) -> Response:
 @on_leader("issuer.retire_root")
 @for_administrators({204: Nothing}, body=RetireRootParams, problems=(*WRITE, 404, 409, 500))
 async def retire_root(name: str) -> Response:
-    """Retire a root of a private CA.
+    """Retire a root certificate of a private CA.
 
-    The root leaves the trust bundle, so hosts refuse all certificates under it. This can't be undone.
+    The root is removed from the trust bundle, so hosts reject all certificates that chain to it. This can't be undone.
     """
     await retire(name, await read_body(RetireRootParams, strict=True))
     return Response(b"", 204)
@@ -175,7 +188,7 @@ async def revoke(issuer: str, params: RevokeParams) -> Revoked:
     request = current_request()
     request.audited = issuer
     if bool(params.serial) == bool(params.certificate):
-        raise InvalidRequest("give either the serial number or the certificate", "serial")
+        raise InvalidRequest("give either the serial number or the certificate (PEM) to revoke, but not both", "serial")
     if params.certificate:
         revoked = await services().private_cas.revoke_pem(issuer, params.certificate)
     else:

@@ -156,7 +156,11 @@ class Listener:
         with self.shared.counted() as beyond:
             if beyond > self.shared.capacity.spare:
                 if self._refused.due():
-                    _log.warning("connections refused: there are too many", most=self.shared.capacity.connections)
+                    _log.warning(
+                        "new connections are refused because this node has reached its connection limit; add nodes, "
+                        "or raise the open file limit if it is low",
+                        most=self.shared.capacity.connections,
+                    )
                 return
             first = await self._first_byte(stream)
             if first == _HANDSHAKE:
@@ -178,8 +182,12 @@ class Listener:
                 await introduce(stream, header)
                 return await self.shared.first_byte(stream)
             if self._unintroduced.due():
-                remedy = f"add the address of a proxy of yours to {_PROXIES}{how_to_apply('acme-manager')}"
-                _log.warning("connection refused: it begins with the PROXY protocol", client=address, remedy=remedy)
+                remedy = f"if this client is your proxy, add its IP address to {_PROXIES}{how_to_apply('acme-manager')}"
+                _log.warning(
+                    "connection refused: the client sent a PROXY protocol header, but is not a trusted proxy",
+                    client=address,
+                    remedy=remedy,
+                )
         return b""
 
     async def _serve_tls(self, stream: trio.SocketStream, *, crowded: bool) -> None:
@@ -200,7 +208,11 @@ class Listener:
             await self._run(replayed, context, crowded=crowded)
             return
         if self._unknown.due():
-            _log.info("a client speaks TLS, for which this port has no certificate", client=_address(stream))
+            _log.info(
+                "TLS connection refused: this port has no TLS certificate, because TLS is off or the certificate is "
+                "not issued yet",
+                client=_address(stream),
+            )
         with trio.move_on_after(self.shared.limits.header), suppress(trio.BrokenResourceError):
             await replayed.receive_some(_LONGEST)  # a close with something unread would overtake the answer
             await replayed.send_all(_NO_TLS if self.admits_plain() else _NOT_YET)  # so that the client knows why
@@ -261,7 +273,10 @@ class _Full(logging.Filter):
         """Return whether to log a record."""
         if not self._seldom.due():
             return False
-        record.msg = f"new connections have to wait: {record.exc_info[1] if record.exc_info else ''}"
+        record.msg = (
+            "new connections can't be accepted and have to wait; check the open file limit and free memory: "
+            f"{record.exc_info[1] if record.exc_info else ''}"
+        )
         record.args = record.exc_info = None
         return True
 
@@ -358,7 +373,10 @@ def ring_settings(config: Configuration, flags: Flags) -> RingSettings:
     for flag, address in ((LISTEN_ADDRESS, flags.listen_address), (_TLS_ALPN, flags.tls_alpn_address or ":0")):
         parse_address(address, flag)
     if ignored := without_effect(flags.ring_memberlist):
-        _log.warning("flags without effect", flags=", ".join(ignored))
+        _log.warning(
+            "these flags are accepted for compatibility but have no effect; you can remove them",
+            flags=", ".join(ignored),
+        )
     settings = RingSettings.from_flags(flags, api_url="", keyring=keyring(config))
     secure = config.tls.with_flags(flags).is_on
     url = advertised_url(flags, settings.address.host, clustered=bool(settings.seeds), secure=secure)
@@ -380,8 +398,8 @@ def advertised_url(flags: Flags, ring_host: str, *, clustered: bool, secure: boo
         host = ring_host
     elif clustered and is_loopback(host) and not is_loopback(ring_host):
         message = (
-            f"other nodes can't reach {host}: listen on another address,"
-            " or set -server.advertise-url to the URL of the proxy before this node"
+            f"other nodes can't reach the loopback address {host}: listen on another address, or set "
+            "-server.advertise-url to the URL of the proxy in front of this node"
         )
         raise wrong_flag(LISTEN_ADDRESS, message)
     return f"{'https' if secure else 'http'}://{join_host_port(host, port)}"

@@ -70,11 +70,14 @@ forecast_routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 
 
 class WorkerAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The last run of a worker on a node. One that is `under_way` has `ended` when the node was last heard of.
+    """The latest run of a background worker on a node. Empty fields are omitted, and times are in RFC 3339.
 
-    `leader_only` workers run only on the leader, and all nodes show the same. `late` is true if the next run is
-    overdue. `failures` is how many runs in a row have failed, the last one with `error`. `figures` are what the worker
-    itself reports. `interval` is in seconds, times are in RFC 3339, and empty fields are omitted.
+    - `leader_only`: true if the worker runs only on the leader; all nodes then show the same run.
+    - `interval`: the seconds between runs.
+    - `late`: true if the next run is overdue.
+    - `failures`: the number of consecutive failed runs; `error` is the latest error.
+    - `figures`: counters that the worker reports.
+    - `under_way`: true if the run is still in progress; `ended` is then the time of the node's last update.
     """
 
     worker: str
@@ -96,10 +99,10 @@ WorkersAnswer = list[WorkerAnswer]
 
 
 class PluginRunAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """A run of a plugin.
+    """One execution of a plugin.
 
-    `action` is `present`, `cleanup`, `describe` or `hook`, and `at` is when it started (RFC 3339). `outcome` is the
-    exit code, or `timeout`, `refused`, `output` (too much of it) or `cancelled`.
+    `action` is `present`, `cleanup`, `describe` or `hook`, and `at` is the start time (RFC 3339). `outcome` is the exit
+    code, or `timeout`, `refused`, `output` (too much output) or `cancelled`.
     """
 
     action: str
@@ -111,8 +114,8 @@ class PluginRunAnswer(msgspec.Struct, frozen=True, kw_only=True):
 class PluginAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """A configured plugin.
 
-    `verified` says whether it has a checksum, which is then checked at each run. `variables` are the names of those in
-    its `env`, `summary` is the plugin's own description, and `timeout` is in seconds.
+    `verified` is true if the plugin has a checksum, which is checked before each run. `variables` are the names of the
+    environment variables in its `env`. `summary` is the plugin's own description. `timeout` is in seconds.
     """
 
     name: str
@@ -127,18 +130,21 @@ class PluginAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReadyAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether this node can do its work. Each part is `ok` or says what is wrong with it."""
+    """The result of the readiness probe. `parts` maps each component to `ok` or to an error message."""
 
     ready: bool
     parts: dict[str, str]
 
 
 class ForecastAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """When visitors see the first error if nobody does anything (RFC 3339): of which certificate, where, and why.
+    """The first predicted outage: the certificate error that clients will see if nobody intervenes.
 
-    Nobody has seen the `unseen` certificates served within the last day: for those, the forecast only knows whether
-    there will be a valid one here. If the first error is the expiry of a CRL on `host`, `crl_issuer` replaces
-    `certificate`.
+    - `until`: when the outage begins (RFC 3339).
+    - `certificate`, `host`: the affected certificate and host.
+    - `crl_issuer`: replaces `certificate` if the outage is the expiry of this issuer's CRL on `host`.
+    - `reason`, `advice`: the cause and the fix.
+    - `unseen`: the number of certificates whose deployment was not verified within the last day. For these
+      certificates, the forecast only covers renewal on the server.
     """
 
     until: str = ""
@@ -151,20 +157,24 @@ class ForecastAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 class MetricsQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """How much to return."""
+    """The query string of GET `/metrics`."""
 
     certificates: Annotated[
         Literal["all", "due"],
-        Meta(description="Which have series of their own: with `due`, those whose renewal is due or failing"),
+        Meta(
+            description=(
+                "Which certificates get their own time series: `all`, or only those with a `due` or failing renewal"
+            )
+        ),
     ] = "all"
 
 
 @routes.get("/health")
 @describe({200: Text}, security=())
 async def health() -> Response:
-    """Check that the server is running.
+    """Check that the server is running (liveness probe).
 
-    Says nothing about the services that it depends on: see `/ready`.
+    Does not check storage or other dependencies: use `/ready` for that.
     """
     return _text("Server is healthy")
 
@@ -172,9 +182,9 @@ async def health() -> Response:
 @routes.get("/ready")
 @describe({200: ReadyAnswer, 503: ReadyAnswer}, security=())
 async def ready() -> Response:
-    """Check whether the node can do its work.
+    """Check that the node is ready to serve requests (readiness probe).
 
-    Says what works and what does not. Returns 503 if anything that this node needs does not work.
+    Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed.
     """
     report, others = await services().health.report(), await services().health.others(_READY_WITHIN)
     works = not any(report.values())
@@ -187,12 +197,12 @@ async def ready() -> Response:
 @routes.get("/.well-known/acme-challenge/<token>")
 @describe({200: Text}, security=(), problems=(400, 404))
 async def challenge(token: str) -> Response:
-    """Answer a CA's http-01 validation.
+    """Serve the response to an HTTP-01 challenge.
 
-    See RFC 8555 section 8.3.
+    CAs call this route to validate a domain (RFC 8555 section 8.3).
     """
     if not token:
-        raise InvalidRequest("the URL lacks the challenge token", "token")
+        raise InvalidRequest("the URL lacks the challenge token: use /.well-known/acme-challenge/TOKEN", "token")
     return _text(await services().challenges.answer(token))
 
 
@@ -201,12 +211,12 @@ async def challenge(token: str) -> Response:
 async def metrics() -> Response:
     """Return Prometheus metrics.
 
-    `Accept` selects the format. With `certificates=due`, only certificates whose renewal is due or failing have their
-    own series; the totals of all certificates are by issuer and owner.
+    The `Accept` header selects the format. With `certificates=due`, only certificates whose renewal is due or failing
+    get their own time series. Totals by issuer and owner always cover all certificates.
     """
     headers, chosen = current_request().headers, current_request().args.get("certificates", "all")
     if chosen not in {"all", "due"}:
-        raise InvalidRequest("'certificates' must be all or due", "certificates")
+        raise InvalidRequest("the query parameter 'certificates' must be 'all' or 'due'", "certificates")
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
     end = b"# EOF\n" if openmetrics else b""
@@ -229,7 +239,7 @@ def _pack(parts: Iterable[bytes]) -> bytes:
 @routes.get("/problems")
 @describe({200: Text}, security=())
 async def problems() -> Response:
-    """Explain all problem types."""
+    """List all API error types with their explanations."""
     return _text(
         "\n".join(f"{kind.slug} ({kind.status})\n  {kind.title}.\n  {kind.explanation}\n" for kind in ALL_KINDS)
     )
@@ -238,9 +248,9 @@ async def problems() -> Response:
 @routes.get("/problems/<slug>")
 @describe({200: Text}, security=(), problems=(404,))
 async def problem(slug: str) -> Response:
-    """Explain a problem type.
+    """Explain an API error type.
 
-    This is the address in the `type` of a problem document.
+    The `type` field of an error response (RFC 9457) links to this route.
     """
     kind = next((one for one in ALL_KINDS if one.slug == slug), None) or abort(404)
     return _text(f"{kind.title} ({kind.status})\n\n{kind.explanation}\n")
@@ -256,7 +266,7 @@ def _text(text: str) -> Response:
 async def plugins() -> Response:
     """List plugins.
 
-    Returns them in the order of the configuration, each with its latest run on the leader, which is where plugins run.
+    Returns the plugins in the order of the configuration, each with its latest run. Plugins run only on the leader.
     """
     return answer(list(map(_answer, services().plugins.all())))
 
@@ -277,9 +287,9 @@ def _answer(facts: PluginFacts) -> PluginAnswer:
 @worker_routes.get("")
 @for_administrators({200: WorkersAnswer}, problems=(401, 503))
 async def list_workers() -> Response:
-    """List the workers and their last runs.
+    """List the background workers and their latest runs.
 
-    Workers that run only on the leader look the same on every node; the others are those of the node that answers.
+    Returns the workers that run only on the leader, and the workers of the node that answers.
     """
     now = services().clock.now()
     return answer([filled(WorkerAnswer, one, late=one.late(now)) for one in services().worker_runs.all()])
@@ -320,11 +330,11 @@ async def asset(file: str) -> Response:
 @forecast_routes.get("")
 @describe({200: ForecastAnswer}, security=(API_KEY, BEARER), problems=(401, 503))
 async def read_forecast() -> Response:
-    """Read until when nobody has to do anything.
+    """Get the outage forecast.
 
-    `until` is when visitors see the first error if what doesn't work now never works again; it is in the past if they
-    see one already, and missing if none is to be expected within 90 days. With a token, the forecast is about the
-    certificates that it sees.
+    `until` is when clients will first see a certificate error if the current failures are not fixed. `until` is in the
+    past if clients already see an error, and is omitted if no error is expected within 90 days. With a token, the
+    forecast covers the certificates that the token can see.
     """
     known, caller = services(), require_caller()
     all = caller is None

@@ -58,11 +58,13 @@ class TeamAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class TeamParams(Team):
-    """The body of PUT `/api/v1/team/{owner}`. An empty list or 0 means no limit.
+    """The body of PUT `/api/v1/team/{owner}`: the settings of a team. An empty list or 0 means no limit.
 
-    `groups` are the identity provider's groups whose members act for the team. `names` and `issuers` are patterns for
-    what the team may request. Other owners need the team's approval for its `protected_names`. The team itself needs
-    no approval for its `approved_names`. `max_token_days` limits how long new tokens are valid, including renewals.
+    - `groups`: the SSO groups whose members act for the team.
+    - `names`, `issuers`: patterns for the domains and issuers that the team may use.
+    - `protected_names`: names for which other owners need this team's approval.
+    - `approved_names`: names for which this team needs no approval from other teams.
+    - `max_token_days`: the maximum lifetime of new tokens, including renewals.
     """
 
     max_certificates: int = 0
@@ -90,8 +92,8 @@ async def list_teams() -> Response:
 async def change_team(owner: str) -> Response:
     """Create a team, or change its settings.
 
-    Limits and `protected_names` that are left out stay as they are; send `[]` or `0` to remove them. `groups`,
-    `approved_names` and `contact` are emptied if they are left out.
+    Omitted limits and an omitted `protected_names` keep their values; send `[]` or `0` to remove them. `groups`,
+    `approved_names` and `contact` are cleared if they are omitted.
     """
     params = await read_body(TeamParams, strict=True)
     sent = await sent_fields()
@@ -109,12 +111,14 @@ async def change_team(owner: str) -> Response:
 async def remove_team(owner: str) -> Response:
     """Delete a team.
 
-    Its members lose access, and its limits, protected names and approvals end. Its certificates stay. Without
-    `revoke_tokens=true`, its tokens stay valid and are no longer restricted by the team's limits.
+    The team's members lose access, and its limits, protected names and approvals are removed. Its certificates stay.
+    Without `revoke_tokens=true`, its tokens stay valid and are no longer restricted by the team's limits.
     """
     query = current_request().args
     if query.keys() - {"revoke_tokens"} or query.get("revoke_tokens", "false") not in {"true", "false"}:
-        raise InvalidRequest("the only parameter is 'revoke_tokens', which must be true or false", "revoke_tokens")
+        raise InvalidRequest(
+            "the only valid query parameter is 'revoke_tokens', which must be true or false", "revoke_tokens"
+        )
     await delete(owner, revoke_tokens=query.get("revoke_tokens") == "true")
     return Response(b"", 204)
 
@@ -174,7 +178,11 @@ def _updated(current: Team, params: TeamParams, sent: Collection[str]) -> Team:
             # A program that edits the response of GET sends both names, but has changed only one of them.
             offered.discard(present)
         if len(offered) > 1:
-            raise InvalidRequest(f"'{NEW_NAMES[field]}' and its old name differ: send only one", NEW_NAMES[field])
+            raise InvalidRequest(
+                f"'{NEW_NAMES[field]}' and its deprecated alias '{field}' have different values: send only one of the "
+                "two fields",
+                NEW_NAMES[field],
+            )
         if offered:
             values[field] = offered.pop()
         elif field in LIMITS:

@@ -128,7 +128,10 @@ class Tls(Reconfigurable):
 
         def switch() -> None:
             if made.identity and (self.identity is None or made.identity.pin != self.identity.pin):
-                _log.info("clients see another key", tls_key=made.identity.pin)
+                _log.info(
+                    "the server's TLS key has changed; clients that pin the old key need the new pin",
+                    tls_key=made.identity.pin,
+                )
             self._settings = new.tls
             self._use(made)
 
@@ -164,9 +167,13 @@ class Tls(Reconfigurable):
         try:
             self._use(self._make(self._settings))
         except ConfigInvalid as error:
-            _log.error("changed TLS certificate not loaded, the previous one stays in use", error=str(error))
+            _log.error(
+                "the changed TLS certificate files could not be loaded; the previous certificate stays in use until "
+                "you fix them",
+                error=str(error),
+            )
         else:
-            _log.info("changed TLS certificate loaded", file=str(self._made.own.settings.cert_file or ""), over=True)
+            _log.info("TLS certificate reloaded", file=str(self._made.own.settings.cert_file or ""), over=True)
 
     def _state(self, own: Credentials) -> tuple[object, ...]:
         """Return what changes when a certificate has to be made or loaded again."""
@@ -286,7 +293,11 @@ def rehearse(server: ssl.SSLContext, own: Credentials) -> tuple[bytes, str]:
     except ssl.SSLCertVerificationError as error:
         return certificate, error.verify_message
     except ssl.SSLError as error:  # clients of another kind may be served nevertheless
-        _log.warning("the server's TLS certificate could not be tried out", error=str(error))
+        _log.warning(
+            "the self-test of the server's TLS certificate failed; the certificate is used anyway, but some clients "
+            "may not be able to connect",
+            error=str(error),
+        )
     return certificate, ""
 
 

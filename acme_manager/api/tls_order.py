@@ -34,8 +34,8 @@ _log = structlog.get_logger(__name__)
 _COPY = "api.tls.pem"
 _INTERVAL = 10.0  # seconds
 
-EXPOSED = "anyone on the way can read tokens, API keys and private keys"
-REMEDY = "acme-manager-server init -tls, or tls.allow_plain_http if something else protects them"
+EXPOSED = "anyone on the network path can read tokens, API keys and private keys"
+REMEDY = "run 'acme-manager-server init -tls', or set tls.allow_plain_http if a proxy or VPN encrypts the traffic"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -57,7 +57,12 @@ class TlsOrder:
         try:
             self.tls.show(read_text(self._copy))
         except (OSError, ValueError) as error:
-            _log.warning("copy of the TLS certificate ignored", file=str(self._copy), error=str(error))
+            _log.warning(
+                "the local copy of the API's TLS certificate can't be read; the certificate will be loaded from "
+                "storage",
+                file=str(self._copy),
+                error=str(error),
+            )
 
     def certificate(self, state: State, certificates: Certificates) -> OwnCertificate:
         """Return what orders and follows it."""
@@ -91,7 +96,12 @@ class TlsOrder:
                 self._copy.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
                 await trio.to_thread.run_sync(replace_text, self._copy, chain)
             except OSError as error:  # a full disk, for instance
-                _log.warning("no copy of the TLS certificate kept", file=str(self._copy), error=str(error))
+                _log.warning(
+                    "the local copy of the API's TLS certificate could not be written; after a restart, this node "
+                    "must load the certificate from storage",
+                    file=str(self._copy),
+                    error=str(error),
+                )
 
 
 def look_after_tls(base: Base, tls: Tls, own: Sequence[OwnCertificate], plain: PlainHttp, vault: Shown) -> Follower:
@@ -145,4 +155,4 @@ class TlsWatch:
         others = sorted(name for name, scheme in schemes.items() if scheme == "https")
         if self.tls.server is not None or schemes.get(self.cluster.name) != "http" or not others:
             return {}
-        return {"tls": f"other nodes have it ({', '.join(others)})"}
+        return {"tls": f"TLS is off on this node, but on for {', '.join(others)}: give this node the same TLS settings"}

@@ -51,12 +51,15 @@ class _TokenFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenAnswer(_TokenFacts, frozen=True, kw_only=True):
-    """A token. Fields with a zero value are omitted.
+    """An API token, without its secret. Empty fields are omitted.
 
-    `domains` and `issuers` limit which certificates the token can change, with `limits_reading` also which it sees. One
-    with `certificates`, as hosts get it, reaches exactly these. Its holder can renew it until `renewable_until`.
-    `lookalikes` are other owners whose names differ only by blanks, case or Unicode's spelling. `created_by` is who
-    obtained the secret: by creating, replacing or rotating the token, or by creating a host's install command.
+    - `domains`, `issuers`: patterns that limit which certificates the token can change.
+    - `limits_reading`: true if these patterns also limit which certificates the token can see.
+    - `certificates`: for a host's token, the only certificates that it can access.
+    - `renewable_until`: until when the token can renew itself.
+    - `lookalikes`: other owners whose names differ only in spaces, case or Unicode normalization.
+    - `created_by`: who obtained the secret, by creating, replacing or rotating the token, or by creating a host's
+      install command.
     """
 
     tokenHash: str = ""  # noqa: N815 the JSON field's name
@@ -67,7 +70,7 @@ OriginalTokensAnswer = dict[str, TokenAnswer]
 
 
 class ListedToken(_TokenFacts, frozen=True, kw_only=True):
-    """A token in a list, without its hash."""
+    """An API token in a list, without its secret and hash."""
 
     id: str
     username: str
@@ -77,13 +80,13 @@ TokenListAnswer = list[ListedToken]
 
 
 class TokenListQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Which tokens to list."""
+    """The query string of GET `/api/v1/token`."""
 
     created_by: Annotated[str, msgspec.Meta(description="Only tokens whose creator contains this text")] = ""
 
 
 class NewTokenAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A token with its bearer value: `token` is what to send after `Authorization: Bearer `."""
+    """An API token with its secret: send the value of `token` in the header `Authorization: Bearer …`."""
 
     duration: str
     expires: str
@@ -121,9 +124,10 @@ def _nothing_lost(handler: Handler) -> Handler:
 @on_leader("token.create")
 @for_administrators({201: NewTokenAnswer}, body=TokenParams, problems=(*WRITE, 409, 500))
 async def create_token() -> Response:
-    """Create a token.
+    """Create an API token.
 
-    `token` in the response is the value to send after `Authorization: Bearer`. You can't retrieve it again.
+    `token` in the response is the value to send in the header `Authorization: Bearer …`. Save it now: it can't be
+    retrieved again.
     """
     token, bearer = await services().tokens.create(await read_body(TokenParams), by=current_request().who)
     note_token(token)
@@ -135,14 +139,15 @@ async def create_token() -> Response:
 @on_leader("token.replace")
 @for_administrators({200: NewTokenAnswer}, body=TokenParams, problems=(*WRITE, 404, 409, 412, 500))
 async def replace_token() -> Response:
-    """Replace a token.
+    """Update an API token and replace its secret.
 
-    Changes the token `id` and gives it a new secret, unless `keep_secret` is set: then `token` is empty. Omitted fields
-    keep their values, and without `duration` the expiry date stays. To remove a restriction, send it empty.
+    Changes the token `id` and gives it a new secret. With `keep_secret`, the secret stays, and `token` in the response
+    is empty. Omitted fields keep their values, and without `duration` the expiry date stays. To remove a restriction,
+    send the field with an empty value.
 
-    With `If-Match`, nothing is done unless the token still has that `ETag`. Of two requests at the same time, one gets
-    409. If storage does not confirm the new secret, the old one stays valid; 503 `outcome-unknown` says that even this
-    is not certain, and the same request settles it.
+    With `If-Match`, the update fails with 412 unless the token still has that `ETag`. Of two concurrent requests, one
+    gets 409. If storage does not confirm the new secret, the old secret stays valid. After 503 `outcome-unknown`, it is
+    unknown which secret is valid: repeat the request.
     """
     params = await read_body(TokenParams)
     current_request().audited = params.id
@@ -158,10 +163,11 @@ async def replace_token() -> Response:
 @on_leader("token.rotate")
 @for_administrators({200: NewTokenAnswer}, problems=(401, 403, 404, 409, 412, 500, 503, 504))
 async def rotate_token(token_id: str) -> Response:
-    """Rotate the secret of a token.
+    """Rotate the secret of an API token.
 
-    `token` in the response is the new value to send; the old one stops working at once. Scopes, restrictions, purpose,
-    rate limits and the expiry date stay the same. An expired token gets 409. `If-Match` is as for PUT.
+    `token` in the response is the new value to send. The old secret stops working immediately. Scopes, restrictions,
+    purpose, rate limits and the expiry date stay the same. Returns 409 for an expired token. With `If-Match`, the
+    request fails with 412 unless the token still has that `ETag`.
     """
     request = current_request()
     request.audited = token_id
@@ -172,7 +178,7 @@ async def rotate_token(token_id: str) -> Response:
 @routes.get("")
 @for_administrators({200: TokenListAnswer}, query=TokenListQuery, problems=(401, 503))
 async def list_tokens() -> Response:
-    """List all tokens, without their hashes."""
+    """List all API tokens, without their secrets and hashes."""
     lookalikes = services().owners.lookalikes()
     tokens = created_by(services().tokens.list(), current_request().args.get("created_by", ""))
     return answer([{"id": token.id} | without_hash(token) | _alike(token, lookalikes) for token in tokens])
@@ -186,7 +192,7 @@ def created_by(tokens: Iterable[Token], name: str) -> list[Token]:
 @routes.get("/self")
 @describe({200: TokenAnswer}, security=(BEARER, API_KEY), problems=(401, 404, 503))
 async def read_own_token() -> Response:
-    """Read your own token.
+    """Show the API token that authenticates this request.
 
     No scope is required.
     """
@@ -197,12 +203,14 @@ async def read_own_token() -> Response:
 @describe({200: NewTokenAnswer}, problems=(401, 404, 408, 409, 500, 503, 504))
 @on_leader("token.renew")
 async def renew_token() -> Response:
-    """Renew your own token.
+    """Renew the API token that authenticates this request.
 
-    `token` in the response is what to send from now on. It has the same rights, and lasts for `duration` again, but not
-    beyond `renewable_until`. The old one goes on until its own end, and gets the same response again if this one was
-    lost. In the first half of its life, or if no administrator allows it, the response has the old one. Other responses
-    have the header `Token-Renewal: due` when it is time. No scope is required.
+    Use `token` from the response from now on. The renewed token has the same permissions, and is valid for another
+    `duration`, but not beyond `renewable_until`. The old secret stays valid until its own expiry, so you can repeat the
+    request if the response is lost.
+
+    The response contains the unchanged token in the first half of the token's lifetime, or if the token is not
+    renewable. When a renewal is due, API responses have the header `Token-Renewal: due`. No scope is required.
     """
     request = current_request()
     require_any_token()
@@ -218,9 +226,10 @@ async def renew_token() -> Response:
 @on_leader("token.allow_renewal")
 @for_administrators({200: TokenAnswer}, body=RenewalParams, problems=(*WRITE, 404, 409, 500))
 async def allow_renewal(token_id: str) -> Response:
-    """Let a token be renewed by its holder.
+    """Allow an API token to renew itself.
 
-    From now on for as long as `renewable_for` says; the token itself stays as it is.
+    The token can be renewed for the period `renewable_for`, counted from now. Its secret and its current expiry date
+    stay the same.
     """
     current_request().audited = token_id
     params = await read_body(RenewalParams, strict=True)
@@ -233,7 +242,7 @@ async def allow_renewal(token_id: str) -> Response:
 @routes.get("/<token_id>")
 @describe({200: TokenAnswer}, security=API_KEY, problems=(401, 404, 503))
 async def read_token(token_id: str) -> Response:
-    """Read a token."""
+    """Show an API token, without its secret."""
     key, token = require_api_key(), services().tokens.get(token_id)
     shown = without_hash(token) if key.read_only else _shown(token)
     return _tagged(answer(shown | _alike(token, services().owners.lookalikes())), token)
@@ -243,9 +252,10 @@ async def read_token(token_id: str) -> Response:
 @on_leader("token.revoke")
 @for_administrators({204: Nothing}, problems=(*WRITE, 404, 409, 412, 500))
 async def revoke_token(token_id: str) -> Response:
-    """Revoke a token.
+    """Revoke an API token.
 
-    Also destroys every stored version of it. `If-Match` is as for PUT.
+    Also destroys all stored versions of the token. With `If-Match`, the request fails with 412 unless the token still
+    has that `ETag`.
     """
     note_revoked(services().tokens.get(token_id))
     await services().tokens.revoke(token_id, known=_known(token_id))

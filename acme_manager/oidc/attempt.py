@@ -14,14 +14,25 @@ from acme_manager.errors import LoginFailed
 
 _LONGEST = 200
 _WORDS = {
-    "access_denied": "the login was cancelled at the provider, or the provider does not let you use this application",
-    "temporarily_unavailable": "the provider is busy; try again in a moment",
-    "invalid_grant": "the login took too long, or its page was loaded twice",
-    "invalid_client": "the provider rejects ui.oidc.client_id with ui.oidc.client_secret",
-    "unauthorized_client": "the provider rejects ui.oidc.client_id with ui.oidc.client_secret, or does not allow this"
-    " client to use the authorization code flow",  # Keycloak says it of a wrong secret
-    "invalid_scope": "the provider does not know one of ui.oidc.scopes",
-    "redirect_uri_mismatch": "the provider does not know ui.oidc.external_url: register the redirect URI that it shows",
+    "access_denied": (
+        "the login was cancelled, or the identity provider does not let you use this application: try again, or ask "
+        "an administrator for access"
+    ),
+    "temporarily_unavailable": "the identity provider is temporarily unavailable: try again in a moment",
+    "invalid_grant": "the login took too long, or its page was loaded twice: log in again",
+    "invalid_client": (
+        "the identity provider rejected this server's credentials: ask an administrator to check ui.oidc.client_id "
+        "and ui.oidc.client_secret"
+    ),
+    "unauthorized_client": (
+        "the identity provider rejected this server: ask an administrator to check ui.oidc.client_id and "
+        "ui.oidc.client_secret, and that the client may use the authorization code flow"
+    ),  # Keycloak says it of a wrong secret
+    "invalid_scope": "the identity provider rejected a requested scope: ask an administrator to correct ui.oidc.scopes",
+    "redirect_uri_mismatch": (
+        "the redirect URI is not registered at the identity provider: ask an administrator to register it, or to "
+        "correct ui.oidc.external_url"
+    ),
 }
 
 
@@ -53,13 +64,18 @@ def code_in(answer: Mapping[str, str], *, state: str, issuer: str) -> str:
     Raises LoginFailed if it belongs to no login of this browser, is from another provider (RFC 9207), or is a refusal.
     """
     if not hmac.compare_digest(answer.get("state", "").encode(), state.encode()):
-        raise LoginFailed("this response does not belong to a login started in this browser")
+        raise LoginFailed(
+            "the identity provider's response does not belong to a login started in this browser: log in again"
+        )
     if answer.get("iss", issuer) != issuer:
-        raise LoginFailed("the response is from a different provider than the one that was asked")
+        raise LoginFailed(
+            "the response came from a different identity provider than ui.oidc.issuer_url: log in again, or ask an "
+            "administrator to check that setting"
+        )
     if "error" in answer:
         raise LoginFailed(said(answer.get("error"), answer.get("error_description")))
     if not answer.get("code"):
-        raise LoginFailed("the provider's response has no code")
+        raise LoginFailed("the identity provider's response has no authorization code: log in again")
     return answer["code"]
 
 
@@ -69,5 +85,5 @@ def said(error: object, description: object, *hidden: str) -> str:
     for secret in filter(None, hidden):
         own = own.replace(secret, "***")
     own = "".join(letter if letter.isprintable() else " " for letter in own)[:_LONGEST]
-    plain = _WORDS.get(str(error), "the provider refused the login")
+    plain = _WORDS.get(str(error), "the identity provider refused the login: try again, or ask an administrator")
     return f"{plain} ({own})" if own else plain

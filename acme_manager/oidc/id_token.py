@@ -68,7 +68,10 @@ def read_keys(document: Mapping[str, Any]) -> KeySet:
 def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
     """Return a token's claims if one of the keys has signed it. Raises UnknownKey and LoginFailed."""
     if token.count(".") == _DOTS_IF_ENCRYPTED:
-        raise LoginFailed("the ID token is encrypted: configure the provider to only sign it for this client")
+        raise LoginFailed(
+            "the ID token is encrypted, which is not supported: configure the identity provider to sign ID tokens for "
+            "this client without encrypting them"
+        )
     try:
         with _without_warnings():
             return jwt.decode(token, keys, registry=_Registry()).claims
@@ -76,47 +79,62 @@ def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
         raise UnknownKey from None
     except _UNREADABLE as error:
         what = error.error if isinstance(error, JoseError) else "unreadable"
-        raise LoginFailed(f"the ID token is not valid: {_WORDS.get(what, 'it is not signed JSON')} ({what})") from None
+        raise LoginFailed(f"the ID token is not valid: {_WORDS.get(what, 'it is not a signed JWT')} ({what})") from None
 
 
 _WORDS = {
-    "bad_signature": "its signature is invalid",
-    "unsupported_algorithm": f"it is not signed with any of {', '.join(sorted(ALGORITHMS))}",
-    "exceeded_size": "it is too large; configure the provider to include less in it",
+    "bad_signature": "its signature is invalid; check ui.oidc.issuer_url and the identity provider's signing keys",
+    "unsupported_algorithm": (
+        "it is not signed with a supported algorithm; configure the identity provider to use one of "
+        f"{', '.join(sorted(ALGORITHMS))}"
+    ),
+    "exceeded_size": "it is too large; configure the identity provider to include fewer claims or groups",
 }
 
 
 def check_claims(claims: Mapping[str, Any], *, issuer: str, client_id: str, nonce: str, at: datetime) -> None:
     """Raise LoginFailed unless the claims are from this issuer, for this client and login, and valid at that time."""
     if claims.get("iss") != issuer:
-        raise LoginFailed(f"the ID token was issued by {claims.get('iss')!r:.200}, not by ui.oidc.issuer_url")
+        raise LoginFailed(
+            f"the ID token was issued by {claims.get('iss')!r:.200}, which differs from ui.oidc.issuer_url: correct "
+            "that setting"
+        )
     audience = claims.get("aud")
     audiences = audience if isinstance(audience, list) else [audience]
     if client_id not in audiences:
-        raise LoginFailed("the ID token is for a different application: is ui.oidc.client_id the registered one?")
+        raise LoginFailed(
+            "the ID token is for a different application: check that ui.oidc.client_id is the client ID registered at "
+            "the identity provider"
+        )
     if "azp" in claims and claims["azp"] != client_id:
-        raise LoginFailed("the ID token was issued to a different application ('azp')")
+        raise LoginFailed("the ID token was issued to a different application (claim 'azp'): check ui.oidc.client_id")
     if not hmac.compare_digest(str(claims.get("nonce")).encode(), nonce.encode()):
-        raise LoginFailed("the ID token belongs to a different login")
+        raise LoginFailed("the ID token belongs to a different login attempt (wrong nonce): log in again")
     now = at.timestamp()
     if _instant(claims, "exp") + LEEWAY <= now:
         late = now - _instant(claims, "exp")
-        raise LoginFailed(f"the ID token expired {late:.0f} s ago: compare the clocks of the provider and this server")
+        raise LoginFailed(
+            f"the ID token expired {late:.0f} s ago: synchronize the clocks of the identity provider and this server"
+        )
     for name in ("iat", "nbf"):
         early = _instant(claims, name) - now if name == "iat" or name in claims else 0.0
         if early > LEEWAY:
             raise LoginFailed(
-                f"the ID token is dated {early:.0f} s in the future ('{name}'): "
-                "compare the clocks of the provider and this server"
+                f"the ID token is dated {early:.0f} s in the future (claim '{name}'): synchronize the clocks of the "
+                "identity provider and this server"
             )
     if not isinstance(claims.get("sub"), str) or not claims["sub"]:
-        raise LoginFailed("the ID token does not identify a person ('sub')")
+        raise LoginFailed(
+            "the ID token does not identify a user: configure the identity provider to send the claim 'sub'"
+        )
 
 
 def _instant(claims: Mapping[str, Any], name: str) -> float:
     value = claims.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= _LAST_INSTANT:
-        raise LoginFailed(f"the ID token has no usable time in '{name}'")
+        raise LoginFailed(
+            f"the ID token has no valid time in the claim '{name}': check the identity provider's token settings"
+        )
     return float(value)
 
 
@@ -144,12 +162,14 @@ def identity_in(claims: Mapping[str, Any], config: OidcConfig) -> Identity:
     """Return whom verified claims describe. Raises LoginFailed if a configured claim is missing or invalid."""
     unverified = str(claims.get("email_verified")).lower() == "false"  # Amazon Cognito sends it as text
     if unverified and "email" in {config.username_claim, config.groups_claim}:
-        raise LoginFailed("the provider has not verified your email address, by which you are known here")
+        raise LoginFailed(
+            "the identity provider has not verified your email address: verify the address there, then log in again"
+        )
     username = claim_in(claims, config.username_claim)
     if not isinstance(username, str) or not 0 < len(username) <= _LONGEST:
         raise LoginFailed(
-            f"the provider sends no name in '{config.username_claim}'; configure it to send one, "
-            "or if it does so for nobody, set ui.oidc.username_claim or ui.oidc.scopes to what it offers"
+            f"the identity provider sent no user name in the claim '{config.username_claim}'. Ask an administrator to "
+            "set this claim for your user, or to correct ui.oidc.username_claim or ui.oidc.scopes"
         )
     return Identity(
         subject=claims["sub"],
@@ -163,8 +183,8 @@ def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
     elsewhere = claims.get("_claim_names")
     if name not in claims and isinstance(elsewhere, Mapping) and name in elsewhere:  # Core 1.0 section 5.6.2
         raise LoginFailed(
-            f"you are in too many groups for the provider to send them in '{name}'; "
-            "configure it to send only those that are assigned to this application"
+            f"you are in too many groups for the identity provider to send them in the claim '{name}'. Ask an "
+            "administrator to configure the provider to send only the groups that are assigned to this application"
         )
     groups = claim_in(claims, name) or []
     if isinstance(groups, Mapping) and all(isinstance(one, Mapping) for one in groups.values()):
@@ -174,7 +194,8 @@ def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
         groups = [one.strip() for one in parts if one.strip()]
     if not isinstance(groups, list) or not all(isinstance(one, str) for one in groups):
         raise LoginFailed(
-            f"what the provider sends in '{name}' is not a list of names; set ui.oidc.groups_claim to a claim that is"
+            f"the identity provider's claim '{name}' is not a list of group names: set ui.oidc.groups_claim to the "
+            "claim that contains the groups"
         )
     return tuple(groups)
 
@@ -200,22 +221,24 @@ def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
     """Read an issuer's discovery document. Raises ProviderUnavailable with the problem and its remedy."""
 
     def wrong(message: str) -> ProviderUnavailable:
-        return ProviderUnavailable(f"the OpenID Connect provider {issuer}: {message}")
+        return ProviderUnavailable(f"the identity provider {issuer} can't be used: {message}")
 
     def endpoint(name: str, *, needed: bool = False) -> str:
         url = document.get(name)
         if url is None and not needed:
             return ""
         if not isinstance(url, str) or not _usable(url, issuer):
-            raise wrong(f"'{name}' in its discovery document is not an https URL")
+            raise wrong(
+                f"'{name}' in its discovery document is not an https URL; configure the provider to publish https URLs"
+            )
         return url
 
     if document.get("issuer") != issuer:
         found = f"{document.get('issuer')!r:.200}"
-        what = "make that and ui.oidc.issuer_url the same"
+        what = "set ui.oidc.issuer_url to exactly that URL"
         if "{tenantid}" in found:  # Microsoft's addresses `common` and `organizations`
-            what = "set ui.oidc.issuer_url to that with your tenant's ID, as this is for all tenants"
-        raise wrong(f"its issuer is {found}; {what}")
+            what = "set ui.oidc.issuer_url to that URL with your tenant ID in place of the placeholder"
+        raise wrong(f"its discovery document names the issuer {found}; {what}")
     methods, challenges, algorithms, scopes = (
         _texts(document.get(name))
         for name in (
@@ -226,7 +249,7 @@ def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
         )
     )
     if challenges and "S256" not in challenges:
-        raise wrong("it offers PKCE, but not with S256, which is needed here")
+        raise wrong("it does not offer the PKCE method S256; enable S256 at the provider")
     if algorithms and not algorithms & ALGORITHMS:
         raise wrong(f"it signs ID tokens with {', '.join(sorted(algorithms))} only; configure it to use RS256 or ES256")
     return Metadata(

@@ -89,7 +89,10 @@ class OpenIdProvider:
         metadata = await self._read_metadata()
         tokens = await self._redeem(metadata, code, verifier, redirect_uri)
         if not isinstance(tokens.get("id_token"), str):
-            raise LoginFailed("the provider sent no ID token: does it let this client use OpenID Connect ('openid')?")
+            raise LoginFailed(
+                "the identity provider sent no ID token: allow this client to use OpenID Connect (the scope 'openid') "
+                "at the provider"
+            )
         claims = await self._verified(metadata, tokens["id_token"])
         issuer, client_id = self.config.issuer_url, self.config.client_id
         check_claims(claims, issuer=issuer, client_id=client_id, nonce=nonce, at=self._clock.now())
@@ -150,18 +153,28 @@ class OpenIdProvider:
             return signed_claims(token, await self._read_keys(metadata))
         except UnknownKey:
             raise LoginFailed(
-                "the ID token is signed with a key that the provider does not publish at its jwks_uri"
+                "the ID token is signed with a key that the identity provider does not publish at its jwks_uri: check "
+                "the provider's signing keys"
             ) from None
 
     async def _userinfo(self, url: str, access_token: object, subject: str) -> Mapping[str, Any]:
         """Fetch more claims (Core 1.0 section 5.3), which must be about the same person as the ID token (5.3.4)."""
         if not (isinstance(access_token, str) and access_token.isascii() and access_token.isprintable()):
-            raise LoginFailed("the provider sent no usable access token, which is needed to ask for your details")
+            raise LoginFailed(
+                "the identity provider sent no usable access token for its userinfo endpoint: configure the provider "
+                "to put the user name and groups into the ID token"
+            )
         answer = await self._transport.get(url, access_token)
         if answer.status >= 300:
-            raise LoginFailed(f"the provider does not return your details (userinfo: status {answer.status})")
+            raise LoginFailed(
+                f"the identity provider's userinfo endpoint returned status {answer.status}: allow this client to use "
+                "the endpoint, or put the user name and groups into the ID token"
+            )
         if answer.document.get("sub") != subject:
-            raise LoginFailed("the provider's userinfo is about a different person than the ID token ('sub')")
+            raise LoginFailed(
+                "the identity provider's userinfo is about a different user than the ID token (claim 'sub'): log in "
+                "again, or check the provider's configuration"
+            )
         return answer.document
 
     async def _read_metadata(self) -> Metadata:
@@ -175,7 +188,8 @@ class OpenIdProvider:
             if kept is None:
                 raise
             _log.warning(
-                "metadata of the OpenID Connect provider not refreshed, still using the previous one", error=str(error)
+                "the identity provider's discovery document could not be refreshed; logins use the cached copy",
+                error=str(error),
             )
             value = kept.value
         self._metadata = _Kept(value)
@@ -200,7 +214,7 @@ class _Kept(msgspec.Struct, Generic[T], frozen=True):
 def _found(answer: ProviderResponse, url: str) -> Mapping[str, Any]:
     if answer.status >= 300:
         raise ProviderUnavailable(
-            f"the OpenID Connect provider returns {answer.said} for GET {url}; is ui.oidc.issuer_url right?"
+            f"the identity provider returned {answer.said} for GET {url}: check ui.oidc.issuer_url"
         )
     return answer.document
 
@@ -260,7 +274,7 @@ class ProviderTransport:
     async def _send(
         self, method: str, url: str, headers: Mapping[str, str], form: Mapping[str, str] | None
     ) -> ProviderResponse:
-        where = f"the OpenID Connect provider ({method} {url})"
+        where = f"the identity provider ({method} {url})"
         try:
             with trio.fail_after(_PATIENCE):
                 # Proxies are read from `environ`, which includes `.env`.
@@ -272,15 +286,20 @@ class ProviderTransport:
         except (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError) as error:
             raise ProviderUnavailable(f"{where} {_plain(error)}") from error
         if body is None:
-            raise ProviderUnavailable(f"{where} responds with more than {_LARGEST} bytes")
+            raise ProviderUnavailable(f"{where} responded with more than {_LARGEST} bytes: check ui.oidc.issuer_url")
         if status >= 500 or 300 <= status < 400:
-            raise ProviderUnavailable(f"{where} responds with status {status}")
+            raise ProviderUnavailable(
+                f"{where} responded with status {status}: try again later, or check the provider and ui.oidc.issuer_url"
+            )
         document = object_in(body)
         if document is None and status < 300 and _TOKEN.fullmatch(body):
-            told = "responds with a signed or encrypted token; let it send userinfo as plain JSON to this client"
+            told = (
+                "responded with a signed or encrypted token: configure the provider to send userinfo to this client "
+                "as plain JSON"
+            )
             raise ProviderUnavailable(f"{where} {told}")
         if document is None and status < 300:
-            raise ProviderUnavailable(f"{where} does not respond with a JSON object; is ui.oidc.issuer_url right?")
+            raise ProviderUnavailable(f"{where} did not respond with a JSON object: check ui.oidc.issuer_url")
         page = page_in(answer.headers.get("content-type", ""), body.decode(errors="replace"))
         return ProviderResponse(status, document or {}, page)
 
@@ -297,10 +316,13 @@ def tls_context(config: OidcConfig) -> ssl.SSLContext:
 def _plain(error: Exception) -> str:
     found = list(causes(error))
     if (untrusted := distrust(error)) is not None:
-        own = "; if your CA or a proxy has made it, set ui.oidc.ca_file to a file with its issuer's certificate"
+        own = (
+            "; if a private CA or a proxy issued the certificate, set ui.oidc.ca_file to a file with that CA's root "
+            "certificate"
+        )
         return f"has a TLS certificate that is not trusted ({untrusted.verify_message}){remedy_for(untrusted, own)}"
     if isinstance(error, httpx.TimeoutException | trio.TooSlowError):
-        return f"does not respond within {_PATIENCE:.0f} s"
+        return f"did not respond within {_PATIENCE:.0f} s: try again later, or check the network path from this server"
     system = next((cause for cause in found if isinstance(cause, OSError)), None)
     said = reason(system) if system is not None else next(filter(None, map(str, found)), "")
     return f"can't be reached: {said or type(error).__name__}"

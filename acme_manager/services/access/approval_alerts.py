@@ -57,7 +57,7 @@ def _outcome(request: ApprovalRequest) -> str:
         return f"{subject} no longer needs approval: request the certificate again"
     people = listed(request.decided_by(request.status))
     if request.status is Status.DENIED:
-        return f"{subject} was denied by {people}"
+        return f"The approval request for {subject} was denied by {people}"
     return f"The approval of {subject} was withdrawn by {people}"
 
 

@@ -84,7 +84,11 @@ class Approvals:
         teams = sorted({team for outstanding in missing.values() for team in outstanding})
         protection = f"{listed(names)} {'is' if len(names) == 1 else 'are'} protected by {self._describe(teams)}"
         if not requested_by:
-            raise ApprovalRequired(f"{protection}, and '{owner}' has no approval for '{wanted.issuer}'", names[0])
+            raise ApprovalRequired(
+                f"{protection}, and '{owner}' has no approval for the issuer '{wanted.issuer}': request approval with "
+                "POST /api/v1/approvals",
+                names[0],
+            )
         issuer = wanted.issuer if self._base.ring.format() >= formats.APPROVALS else ALL_ISSUERS
         new_names = [name for name in names if not self._is_pending(owner, issuer, name)]
         self._check_capacity(owner, new_names)
@@ -118,7 +122,10 @@ class Approvals:
                 request = self._up_to_date(stored)
                 if participant.is_auditor or participant.is_involved(request):
                     return request
-        raise NotFound("there is no such approval request for you: it may have been withdrawn, or have expired")
+        raise NotFound(
+            "the approval request does not exist, or you may not see it. It may have been withdrawn or have expired: "
+            "see the Approvals page or GET /api/v1/approvals"
+        )
 
     def requester_of(self, request: ApprovalRequest) -> str:
         """Return the requester as people read it: a person's name, or a token with its purpose."""
@@ -229,8 +236,9 @@ class Approvals:
             if request is not None and request.status is Status.DENIED:
                 teams = [decision.team for decision in request.decisions if decision.status is Status.DENIED]
                 raise NameNotAllowed(
-                    f"the request of '{owner}' for {name} was denied by {listed(request.decided_by(Status.DENIED))}. "
-                    f"Ask {self._describe(teams)} to approve it on the page Approvals",
+                    f"the approval request of '{owner}' for {name} was denied by "
+                    f"{listed(request.decided_by(Status.DENIED))}. Ask {self._describe(teams)} to approve the request "
+                    "on the Approvals page",
                     name,
                 )
 
@@ -240,9 +248,9 @@ class Approvals:
         open_requests = sum(request.status in {Status.PENDING, Status.DENIED} for request in self.all(owner))
         if open_requests + len(new_names) > MAX_OPEN_REQUESTS_PER_OWNER:
             raise NameNotAllowed(
-                f"no approval request was sent for {listed(new_names)}: '{owner}' may have "
-                f"{MAX_OPEN_REQUESTS_PER_OWNER} pending or denied requests, and has {open_requests}. "
-                "Withdraw pending requests on the page Approvals, or ask for fewer names",
+                f"no approval request was sent for {listed(new_names)}: '{owner}' may have at most "
+                f"{MAX_OPEN_REQUESTS_PER_OWNER} pending or denied requests, and has {open_requests}. Withdraw pending "
+                "requests on the Approvals page, or ask for fewer names",
                 new_names[0],
             )
 
@@ -313,8 +321,8 @@ def _deciding_teams(request: ApprovalRequest, participant: Participant) -> Seque
     teams = participant.decides_for(request)
     if not teams:
         raise Denied(
-            f"you may not decide on {request.name}: that takes a member of {listed(request.teams)}, "
-            "a token of that team with the scope 'update', or an administrator"
+            f"you may not approve or deny the request for {request.name}. Ask a member of {listed(request.teams)} or "
+            "an administrator, or use a token of that team with the scope 'update'"
         )
     return teams
 
@@ -322,4 +330,7 @@ def _deciding_teams(request: ApprovalRequest, participant: Participant) -> Seque
 def _check_status(request: ApprovalRequest, action: str, allowed: set[Status]) -> None:
     if request.status not in allowed:
         status = request.status.replace("_", " ")
-        raise Conflict(f"the request of '{request.owner}' for {request.name} can't be {action}: its status is {status}")
+        raise Conflict(
+            f"the approval request of '{request.owner}' for {request.name} can't be {action}: its status is {status}. "
+            "See the Approvals page for the available actions"
+        )

@@ -79,7 +79,7 @@ class HostAccess:
         self.base.state.require_loaded()
         found = self.reports.of_host(owner, host)
         if not found:
-            raise NotFound(f"'{owner}' has no host '{host}': use the name that the page Hosts shows")
+            raise NotFound(f"'{owner}' has no host '{host}': use the host name shown on the Hosts page")
         report = found[0]
         tokens = self.tokens(report)
         keys = {installed.key(owner) for installed in report.report.certificates}

@@ -45,7 +45,9 @@ HOST_RENEWABLE_DAYS = 730
 _HOST_TOKEN_DAYS = 90
 PURPOSE = "host "
 """How the purpose of a host's own token begins."""
-_NOT_YOU = "If that was not you: have that host removed on the server's page Hosts, and the key replaced"
+_NOT_YOU = (
+    "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
+)
 _LONGEST = 500  # characters of what is in the way
 
 
@@ -66,8 +68,8 @@ class HostCodes:
         """
         if not _may_move(certificate):
             raise InvalidRequest(
-                "this certificate's private key is on its host, so the server can't install it on another one: "
-                "copy the key file, or request a separate certificate"
+                "the server does not have this certificate's private key, so it can't install the certificate on "
+                "another host: copy the key file from the first host, or request a separate certificate"
             )
         code = InvitationCode.new()
         expires = await self.invitations.leave(code.host_id, certificate.key, actor=actor, actor_purpose=actor_purpose)
@@ -92,7 +94,10 @@ class HostCodes:
             raise Conflict(f"{error}. {_NOT_YOU}") from None
         found = self.state.certificates.get(key)
         if found is None:
-            raise NotFound(f"the certificate '{key}' has been deleted since the code was made")
+            raise NotFound(
+                f"the certificate '{key}' was deleted after the install command was created: request the certificate "
+                "again, and create a new install command"
+            )
         return found
 
     async def admit(self, invitation: Invitation, host: str, present: Token | None, *, by: str) -> tuple[Token, str]:
@@ -120,14 +125,16 @@ class HostCodes:
             return token, bearer
         if present.username != certificate.owner:
             raise Conflict(
-                f"the agent of this host has the certificates of '{present.username}', and this one belongs to "
-                f"'{certificate.owner}': an agent has one owner"
+                f"this host's agent uses a token of the owner '{present.username}', but the certificate belongs to "
+                f"'{certificate.owner}', and an agent can have only one owner. Use a certificate of "
+                f"'{present.username}'"
             )
         reads = Scope.READ in present.scope
         if not (reads and present.read_access.covers(certificate)) and not (reads and present.purpose == purpose):
             raise Conflict(
-                f"the token of this host's agent ({present.id}) does not reach this certificate: have an administrator "
-                "make one for all certificates here, write it to /etc/acme-manager/token, and run this again"
+                f"the token of this host's agent ({present.id}) may not read this certificate. Ask an administrator "
+                "for a token that can read all certificates of this host, write the token to /etc/acme-manager/token, "
+                "and run the install command again"
             )
         await self.invitations.take(invitation, by)
         if not present.read_access.covers(certificate):
@@ -221,7 +228,12 @@ class HostTokens:
                 if found := [one.key for one in near if await self._was_for(token.write_access, one)]:
                     with suppress(TokenNotFound, StaleVersion):  # somebody changes or revokes it right now
                         await self.tokens.follow(token.id, found)
-                        _log.info("token of a host follows its certificates", id=token.id, certificates=found)
+                        _log.info(
+                            "host token from an earlier release is now bound to its certificates instead of their "
+                            "names",
+                            id=token.id,
+                            certificates=found,
+                        )
                         done += 1
         return {"tokens": done}
 

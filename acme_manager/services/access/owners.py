@@ -43,6 +43,10 @@ class Owners:
         """Raise InvalidRequest for a new owner whose name looks like that of an existing one, or of this server."""
         existing = lookalike(owner, sorted({*self.all(besides=besides), OWNER}))
         if existing is not None:
-            told = f"people would take '{owner}' for the existing owner '{existing}'"
-            remedy = "use a different one" if existing == OWNER else "use exactly that name, or a different one"
+            told = f"'{owner}' is too similar to the existing owner '{existing}'"
+            remedy = (
+                "choose a different name"
+                if existing == OWNER
+                else "use exactly the existing name, or choose a clearly different name"
+            )
             raise InvalidRequest(f"invalid '{where}' parameter: {told}: {remedy}", where)

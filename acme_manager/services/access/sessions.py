@@ -82,7 +82,9 @@ class Sessions:
 
     async def run(self) -> None:
         """Read the key before anybody logs in, and check regularly whether it has changed. Never returns."""
-        told = Told(_log, "session key not read")
+        told = Told(
+            _log, "the session key could not be read from storage; web UI logins fail until this node has the key"
+        )
         while True:
             try:
                 await self._read()
@@ -108,7 +110,9 @@ class Sessions:
         """Log in an owner. Raises NotAuthenticated, StorageUnavailable."""
         token = self._tokens.authenticate(bearer)
         if token.is_report_only:
-            raise NotAuthenticated("a token with only the scope 'report' can't log in: use one with the scope 'read'")
+            raise NotAuthenticated(
+                "a token with only the scope 'report' can't log in: use a token with the scope 'read'"
+            )
         rights = LoginRights(owner=token.username, scope=token.scope)
         return self._new(Proof.TOKEN, token.token_hash, token.username, rights, token)
 
@@ -116,9 +120,13 @@ class Sessions:
         """Log in a user whom an OpenID provider has authenticated. Raises NotAuthenticated, LoginDenied."""
         ground = self._oidc_ground()
         if ground is None:
-            raise NotAuthenticated("OpenID Connect is not configured")
+            raise NotAuthenticated(
+                "single sign-on (ui.oidc) is not configured: log in with a token or the admin API key"
+            )
         if self._is_locked(name):
-            raise LoginDenied(f"'{name}' can't log in: ask the people who run this server (ui.oidc.locked_users)")
+            raise LoginDenied(
+                f"the user '{name}' is locked out: ask an administrator to remove the user from ui.oidc.locked_users"
+            )
         return self._new(Proof.OIDC, ground, name, rights)
 
     def granted_to(self, session: Session) -> Mapping[str, OidcOwner]:
@@ -135,7 +143,10 @@ class Sessions:
         """Return the session of a user who changes to another owner. Raises LoginDenied."""
         granted = self.granted_to(session)
         if owner not in granted:
-            raise LoginDenied(f"none of your groups is for the owner '{owner}'")
+            raise LoginDenied(
+                f"none of your SSO groups may act for the owner '{owner}': ask an administrator to add one of your "
+                "groups to that team"
+            )
         return msgspec.structs.replace(session, owner=owner, scope=granted[owner].scope)
 
     async def seal(self, session: Session) -> str:
@@ -199,7 +210,7 @@ class Sessions:
     def _new(self, proof: Proof, ground: str, name: str, rights: LoginRights, token: Token | None = None) -> Session:
         source, now = f"{ground} {name}", trio.current_time()
         if (wait := self._logins.wait(source, now)) > 0:
-            raise RateLimited(f"'{name}' has logged in too often: wait {wait + 0.5:.0f} s", wait)
+            raise RateLimited(f"'{name}' has logged in too often: try again in {wait + 0.5:.0f} s", wait)
         self._logins.take(source, now)
         return Session(
             id=secrets.token_urlsafe(18),
@@ -300,7 +311,9 @@ class EndedSessions:
         self._ended: dict[str, int] = {}  # by digest; when they would have expired, in Unix milliseconds
         self._stored: dict[str, int] = {}  # those that `learn` has found
         self._unsaved: set[str] = set()
-        self._trouble = Told(_log, "ended sessions not stored, will be retried")
+        self._trouble = Told(
+            _log, "logouts could not be saved to storage; they are in effect, and saving will be retried"
+        )
         self._told: list[str] = []  # by this node, without a leader
         self.left = Bell()  # rings when there is something to store
 
@@ -408,7 +421,12 @@ class EndedSessions:
             else:
                 self._file.unlink(missing_ok=True)
         except OSError as error:
-            _log.warning("ended sessions not written to disk", path=str(self._file), error=str(error))
+            _log.warning(
+                "logouts could not be saved to disk; if all nodes restart before storage is available, these sessions "
+                "become valid again",
+                path=str(self._file),
+                error=str(error),
+            )
 
     def _load(self) -> None:
         try:
@@ -417,7 +435,11 @@ class EndedSessions:
         except FileNotFoundError:
             pass
         except OSError as error:
-            _log.error("ended sessions on disk can't be read", path=str(self._file), error=str(error))
+            _log.error(
+                "the file with unsaved logouts can't be read; these sessions may be valid again until they expire",
+                path=str(self._file),
+                error=str(error),
+            )
 
     def _text(self, marks: Iterable[str]) -> bytes:
         return msgspec.json.encode({mark: self._ended[mark] for mark in marks if mark in self._ended})
@@ -438,6 +460,10 @@ def _read_text(text: bytes, where: str) -> Mapping[str, int]:
     try:
         found = msgspec.json.decode(text, type=dict[str, int])
     except ValueError as error:  # written by a node of another version, or damaged
-        _log.warning("ended sessions can't be read, skipped", where=where, error=str(error))
+        _log.warning(
+            "a list of logouts is damaged and was skipped; these sessions may be valid again until they expire",
+            where=where,
+            error=str(error),
+        )
         return {}
     return {mark: ends for mark, ends in found.items() if _MARK.fullmatch(mark)}

@@ -61,7 +61,7 @@ class Teams:
         """Return a team. Raises NotFound, StillStarting."""
         team = self.all().get(owner)
         if team is None:
-            raise NotFound(f"there is no team '{owner}': it may have been deleted")
+            raise NotFound(f"there is no team '{owner}': check the name on the Teams page")
         return team
 
     def rights_of(self, person: Identity, config: OidcConfig) -> LoginRights:
@@ -79,13 +79,15 @@ class Teams:
     async def change(self, owner: str, change: Callable[[Team], Team]) -> None:
         """Change what an owner may have, also while others do. Raises as `put` does."""
         if self.base.ring.format() < formats.TEAMS:
-            raise Conflict("teams have to wait until every node runs this version")
+            raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
         async with self._turn:
             current = self.base.state.team(owner)
             team = change(current).normalized()
             _check(owner, team)
             if team.max_token_days and self.base.ring.format() < formats.TOKEN_LIFETIMES:
-                raise Conflict("a team can have a maximum token lifetime once every node runs this version")
+                raise Conflict(
+                    "'max_token_days' can't be set while some nodes run an older release: upgrade all nodes first"
+                )
             self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
             if owner not in self.owners.all():
                 self.owners.check_new(owner, "owner")

@@ -20,5 +20,5 @@ def check_lifetime(team: Team, token: Token, now: datetime) -> None:
         return
     for field, end in (("duration", end_of(token.expires)), ("renewable_for", last_valid_time(token))):
         if (end - now) / timedelta(days=1) > team.max_token_days:
-            limit = f"can be valid for at most {team.max_token_days} days, including renewals"
+            limit = f"can be valid for at most {team.max_token_days} days, including renewals: choose a shorter period"
             raise InvalidRequest(f"invalid '{field}' parameter: tokens of the team '{token.username}' {limit}", field)

@@ -96,14 +96,24 @@ class TokenWriter:
                 self.state.tokens.withdraw(id)
             else:
                 self.state.tokens.publish(old.id, old)
-        _log.warning("write of a token undone: nobody has its secret", id=id, replaced=old is not None)
+        _log.warning(
+            "creating or replacing a token was rolled back because its new secret never reached the caller; repeat "
+            "the request",
+            id=id,
+            replaced=old is not None,
+        )
 
     async def _clear(self, key: str) -> None:
         """Remove a token from its old owner's path. If that fails, the next comparison with storage does it."""
         try:
             await self.storage.purge(key)
         except Unavailable as error:
-            _log.warning("older secret of a token not removed yet", key=key, error=str(error))
+            _log.warning(
+                "the token's record under its previous owner could not be removed from storage; the next resync "
+                "removes it",
+                key=key,
+                error=str(error),
+            )
 
 
 def _has(record: Mapping[str, Any] | None, token: Token) -> bool:
@@ -112,9 +122,12 @@ def _has(record: Mapping[str, Any] | None, token: Token) -> bool:
 
 def _unknown(error: Exception, new: Token, old: Token | None) -> OutcomeUnknown:
     if old is None:
-        what = "was created. Nobody has its secret: if it is in the list of tokens, revoke it"
+        what = (
+            "was created. Its secret was never shown: if the token is listed on the Tokens page, revoke it, then "
+            "create a new token"
+        )
     else:
-        what = "was replaced. Nobody has its new secret: to get one, send the request again"
+        what = "was replaced. Its new secret was never shown: repeat the request to get a working secret"
     return OutcomeUnknown(f"{error}. It is not known whether token '{new.id}' {what}")
 
 

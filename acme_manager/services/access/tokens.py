@@ -154,8 +154,8 @@ class Tokens:
         """Raise Conflict if a new secret with the token's expiry date would be useless."""
         if has_expired(token, self._clock.now()):
             raise Conflict(
-                f"token '{token.id}' has expired, and a new secret would keep that expiry date. Replace the token with "
-                "a new 'duration': PUT /api/v1/token, or Replace on the page Tokens"
+                f"token '{token.id}' has expired, and a new secret would keep that expiry date. Replace the token "
+                "with a new 'duration': use PUT /api/v1/token, or the Tokens page"
             )
 
     def _creator(self, name: str) -> str:
@@ -178,7 +178,8 @@ class Tokens:
             more = renewable_for(text, token.duration)
             if more and end_of(token.expires) <= self._clock.now():
                 raise Conflict(
-                    "this token has ended, and can't be renewed: replace it, and give its holder the new one"
+                    "the token has expired, so it can't be made renewable: replace the token with a new 'duration', "
+                    "and give the new secret to its user"
                 )
             token = allowed(token, None if more is None else self._clock.now() + more)
             if more is not None:
@@ -259,7 +260,10 @@ class Tokens:
         """Return a token that the caller has seen with this `mark`, if any. Raises TokenNotFound, Conflict."""
         token = self.get(token_id)
         if known not in {"", mark(token), state(token)}:
-            raise Conflict(f"token '{token_id}' has been changed meanwhile: send the request again to override that")
+            raise Conflict(
+                f"token '{token_id}' was changed by another request in the meantime: review the token, then repeat "
+                "your request"
+            )
         return token
 
     def keep(self, format: int) -> bool:
@@ -273,8 +277,8 @@ class Tokens:
             while not self.keep(format):  # noqa: ASYNC110 a cluster doesn't announce changes
                 await trio.sleep(0.1)
             return
-        what = "be renewed by its holder" if renewal else "have a purpose"
-        raise Conflict(f"a token can {what} once every node runs this version")
+        what = "made renewable" if renewal else "given a purpose"
+        raise Conflict(f"a token can't be {what} while some nodes run an older release: upgrade all nodes first")
 
     def purpose_of(self, actor: str) -> str:
         """Return the purpose of a caller's token, as far as there still is one; `actor` is as in the audit log."""
@@ -320,7 +324,12 @@ class Tokens:
             try:
                 stored = token_from_json(token_id, value)
             except ValueError as error:
-                _log.warning("expired token ignored: its secret is not a token", id=token_id, error=str(error))
+                _log.warning(
+                    "expired token not removed because its record in storage is damaged; the token is refused, and "
+                    "you can revoke it to delete the record",
+                    id=token_id,
+                    error=str(error),
+                )
                 return False
             if not has_expired(stored, self._clock.passed()):
                 return False  # replaced behind our back: the reconciler will publish it
@@ -374,7 +383,10 @@ class Tokens:
         texts = value if isinstance(value, tuple) else (value,)
         searched = [_PEM_CERTIFICATE.sub("", text) for text in texts if isinstance(text, str)]
         if any(self.is_credential(word) for text in searched for word in _WORD.findall(text)):
-            told = "it has a key, a token or a code, which others would see: leave that out. If anybody has, replace it"
+            told = (
+                "the value contains an API key, a token or an enrollment code, which other users could read. Remove "
+                "the secret from the request, and rotate the secret if anyone has seen it"
+            )
             raise InvalidRequest(f"invalid '{where}' parameter: {told}", where)
 
     async def _write(
@@ -401,7 +413,10 @@ class Tokens:
         self._owners.check_new(params.username, "username", besides=token_id)
         await self.require_kept(purpose=bool(params.purpose), renewal=terms.renewable is not None)
         if Scope.REPORT in params.scope and not self.keep(formats.SIGHTINGS):
-            raise Conflict(f"a token can have the scope '{Scope.REPORT}' once every node runs this version")
+            raise Conflict(
+                f"a token can't have the scope '{Scope.REPORT}' while some nodes run an older release: upgrade all "
+                "nodes first"
+            )
         if old and (old.username, old.domains, old.issuers) == (params.username, params.domains, params.issuers):
             certificates = old.certificates
         at, secret = self._clock.now(), make_secret()
@@ -531,7 +546,10 @@ def check_token_params(params: TokenParams) -> Terms:
     lifetime = complaints.collect(_lifetime, params.duration)
     renewable = complaints.collect(renewable_for, params.renewable_for, params.duration)
     if lifetime and renewable and renewable <= lifetime:
-        complaints.add("renewable_for", "'renewable_for' must be longer than 'duration', which the token lasts anyway")
+        complaints.add(
+            "renewable_for",
+            "'renewable_for' must be longer than 'duration': increase it, or omit it for a token that is not renewable",
+        )
     complaints.raise_if_any()
     return Terms(lifetime, renewable)
 
@@ -545,7 +563,9 @@ def renewable_for(text: str, duration: str) -> timedelta | None:
     if not text:
         return None
     if not duration:
-        raise InvalidRequest("a token that never ends can't be renewed", where)
+        raise InvalidRequest(
+            "a token that never expires can't be renewed: set 'duration', or omit 'renewable_for'", where
+        )
     try:
         return timedelta(seconds=parse_prometheus_duration(text))
     except (ValueError, OverflowError) as error:
@@ -583,13 +603,19 @@ class TokenExpiry:
         self._reported: frozenset[str] = frozenset()
         self._misnamed: frozenset[str] = frozenset()
         self._there = Gauge(
-            "acme_manager_tokens_expired", "Expired tokens that have not been removed yet", registry=registry
+            "acme_manager_tokens_expired",
+            "Number of expired API tokens that have not been removed from storage yet",
+            registry=registry,
         )
         self._removed = Counter(
-            "acme_manager_tokens_removed", "Expired tokens that this node has removed as the leader", registry=registry
+            "acme_manager_tokens_removed",
+            "Number of expired API tokens that this node has removed from storage as the leader",
+            registry=registry,
         )
         self._reserved = Gauge(
-            "acme_manager_tokens_reserved", "Tokens with the name that belongs to this server", registry=registry
+            "acme_manager_tokens_reserved",
+            "Number of API tokens whose owner name is reserved for the server's own certificates; replace such tokens",
+            registry=registry,
         )
 
     async def look(self) -> None:
@@ -618,8 +644,9 @@ class TokenExpiry:
         found = {token.id: token for token in self._tokens.reserved()}
         for id in found.keys() - self._misnamed:
             _log.error(
-                "token has the name of this server's own certificates: it can't use them, but may have read their keys "
-                f"earlier. Replace it by one of another owner, and renew any certificates of '{OWNER}'",
+                "token uses the owner name that is reserved for the server's own certificates. The token can't access "
+                "these certificates now, but may have read their keys in an earlier release. Replace it with a token "
+                f"of another owner, and renew all certificates of '{OWNER}'",
                 id=id,
                 username=found[id].username,
             )
@@ -630,7 +657,10 @@ class TokenExpiry:
         try:
             await self._tokens.settle()
         except AcmeManagerError as error:
-            _log.error("unconfirmed write of a token not undone", error=error)
+            _log.error(
+                "an unconfirmed token change could not be rolled back in storage; the rollback will be retried",
+                error=error,
+            )
             return error
         return None
 
@@ -641,6 +671,11 @@ class TokenExpiry:
                 _log.info("expired token removed", id=token.id, username=token.username)
                 self._audit.note_own("token.expire", token.id)
         except AcmeManagerError as error:
-            _log.error("expired token not removed", id=token.id, username=token.username, error=error)
+            _log.error(
+                "expired token could not be removed from storage; the token is refused, and removal will be retried",
+                id=token.id,
+                username=token.username,
+                error=error,
+            )
             return error
         return None

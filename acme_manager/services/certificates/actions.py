@@ -54,7 +54,7 @@ from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.orders.records import OrderRecord
 
 T = TypeVar("T")
-_NEW_KEY = "Without an agent, create a new key on its host, and edit the certificate with a 'csr' for that"
+_NEW_KEY = "Without an agent, create a new key on the host, and update the certificate with a CSR for that key ('csr')"
 
 
 SERVER = Token(id=OWNER, token_hash=NOBODY, username=OWNER, scope=tuple(Scope))
@@ -139,7 +139,9 @@ class Certificates(ReadableCertificates):
     def _check_format(self, wanted: Certificate) -> None:
         """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
         if wanted.reuse_key and self._base.ring.format() < formats.KEY_REUSE:
-            raise InvalidRequest("'reuse_key' can be set once every node of the cluster has been upgraded", "reuse_key")
+            raise InvalidRequest(
+                "'reuse_key' can't be set while some nodes run an older release: upgrade all nodes first", "reuse_key"
+            )
 
     def _rules(self, caller: Token) -> Common:
         common = self._base.context.settings.common
@@ -150,10 +152,11 @@ class Certificates(ReadableCertificates):
         for existing in self._state.namesakes.of(wanted.id.key):
             known = self._state.certificates.get(f"{wanted.owner}/{existing}")
             seen = known is not None and caller.read_access.covers(known)
+            problem = f"invalid 'name' parameter: '{wanted.name}' is too similar to"
+            if not seen:
+                raise InvalidRequest(f"{problem} the name of another certificate: choose a different name", "name")
             raise InvalidRequest(
-                f"invalid 'name' parameter: people would take '{wanted.name}' for "
-                + (f"the existing certificate '{existing}': update that one, or " if seen else "another certificate: ")
-                + "choose a different name",
+                f"{problem} the existing certificate '{existing}': update that certificate, or choose a different name",
                 "name",
             )
 
@@ -200,7 +203,7 @@ class Certificates(ReadableCertificates):
         if versions is not None and present.version not in versions:
             raise Outdated(present.version, tuple(changes.differences(present, wanted)))
         if reason is not None and not params.revoke:
-            raise InvalidRequest("'reason' is a revocation reason: it requires 'revoke'", "reason")
+            raise InvalidRequest("'reason' is a revocation reason: set 'revoke' to true, or remove 'reason'", "reason")
         if not changes.made_otherwise(present, wanted):
             # Agents with `revoke_on_update` send it with new labels too, and mean only what an order replaces.
             unchanged = not any(changes.differences(present, wanted))
@@ -306,10 +309,16 @@ class Certificates(ReadableCertificates):
         wanted = changes.at_its_ca(wanted, present, demands)
         _check_client(present)
         if demands.new_key:
-            told = f"bulk action {demands.new_key} replaces its key: an agent on its host makes another in its next run"
+            told = (
+                f"the certificate can't be renewed with its current key, which bulk operation {demands.new_key} is "
+                "replacing. An agent generates the new key at its next run"
+            )
             raise InvalidRequest(f"{told}. {_NEW_KEY}", "csr")
         if present.csr and present.revoked_at:
-            told = "it was revoked, since others may have its private key: its agent replaces that at its next run"
+            told = (
+                "the certificate can't be renewed with its current key, because it was revoked and the key may be "
+                "compromised. An agent generates a new key at its next run"
+            )
             raise InvalidRequest(f"{told}. {_NEW_KEY}", "csr")
         renewal = self._state.renewal(present)
         if renewal.cause == REFUSED_KEY or (renewal.ari is not None and renewal.ari.revoked):
@@ -377,7 +386,7 @@ class Certificates(ReadableCertificates):
 
     def resume(self, left: OrderRecord) -> None:
         """Resume the order of an earlier process, in the background."""
-        wanted, revoke, reason = left.certificate, left.revoke, "resumed from an earlier process"
+        wanted, revoke, reason = left.certificate, left.revoke, "resumed after a restart or a change of leader"
         work = partial(self._issuing.issue, wanted, revoke=revoke, reason=reason)
         self._base.jobs.start(wanted.id.key, (changes.comparable(wanted), revoke), work)
 
@@ -439,7 +448,11 @@ def _named(caller: Token, params: CertificateParams) -> CertificateId:
 def _check_client(present: Certificate) -> None:
     """Raise InvalidRequest for the certificate of an ACME client: it would not fetch another."""
     if present.acme_account:
-        raise InvalidRequest("it belongs to an ACME client, which has its key: have that client order another", "name")
+        raise InvalidRequest(
+            "this certificate is managed by an ACME client, which holds its private key: renew or change the "
+            "certificate with that client",
+            "name",
+        )
 
 
 def _why_revoke(operation_reason: Reason | None, *, revoke: bool, reason: Reason | None = None) -> Reason | None:

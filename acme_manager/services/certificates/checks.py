@@ -80,7 +80,11 @@ def check_certificate_params(
     wanted = Certificate(owner=caller.username, quoted_csr=quoted(params.csr), **asked)
     if stored is None and size_of(wanted.id.key) > CERTIFICATE_KEY:
         where = "name" if params.name else "domain"
-        raise InvalidRequest(f"'{where}' is too long: with owner and issuer, at most {CERTIFICATE_KEY} bytes", where)
+        raise InvalidRequest(
+            f"'{where}' is too long: together with the owner and the issuer, it may have at most {CERTIFICATE_KEY} "
+            "bytes. Give the certificate a short 'name'",
+            where,
+        )
     issuers.solver_for(replace(wanted, issuer=orders_at))
     check_token_restrictions(caller, params.issuer, wanted.identifiers)
     return wanted
@@ -135,7 +139,7 @@ def check_name(name: str) -> None:
     elif not name.isprintable():
         what = "must not contain control characters"
     elif name in {"metadata", "attempts", "reports"}:
-        what = "is reserved for a route; choose another"
+        what = "is reserved for an API route: choose a different name"
     else:
         return
     raise InvalidRequest(f"invalid 'name' parameter: name \"{name}\" {what}", "name")
@@ -145,7 +149,9 @@ def check_days(params: CertificateParams, common: Common) -> None:
     """Check that lifetime and renewal window fit together. Raises InvalidRequest."""
     window = parse_window(params.renewal_days or common.cert_days_renewal)
     if params.days < 0:
-        raise InvalidRequest("invalid 'days' parameter: it must not be negative", "days")
+        raise InvalidRequest(
+            "invalid 'days' parameter: the lifetime must not be negative. Omit 'days' for the issuer's default", "days"
+        )
     # A configured window that is too long is not an error: a share of the lifetime is used instead.
     if params.days and params.renewal_days and window.earliest >= params.days:
         raise InvalidRequest(
@@ -180,7 +186,9 @@ def check_new_key(demands: Demands, wanted: Certificate, present: Certificate, r
     if wanted.csr and present.csr and same_key(wanted.csr, present.csr):
         if demands.new_key:
             raise InvalidRequest(
-                f"'csr' uses the key that bulk action {demands.new_key} replaces: create a new key", "csr"
+                f"the CSR uses the key that bulk operation {demands.new_key} is replacing: create a new key and send "
+                "a CSR for it",
+                "csr",
             )
         if reason is Reason.keyCompromise or present.revoked_at:
-            raise InvalidRequest("'csr' uses the compromised key: create a new key", "csr")
+            raise InvalidRequest("the CSR uses the compromised key: create a new key and send a CSR for it", "csr")

@@ -167,7 +167,10 @@ class IdentityScan:
             if (finding.issuer, finding.serial) not in progress.findings:
                 progress.findings[finding.issuer, finding.serial] = finding
                 _log.warning(
-                    "certificate has unrequested identities", told="identities", **msgspec.to_builtins(finding)
+                    "certificate from a private CA contains unrequested identities and could be used to impersonate "
+                    "them; revoke it",
+                    told="identities",
+                    **msgspec.to_builtins(finding),
                 )
 
     async def _drop_settled(self, progress: _Progress) -> None:
@@ -209,7 +212,11 @@ def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[
                 expires=facts.not_after,
             )
     except (*UNREADABLE_X509, InvalidRequest) as error:  # edited by hand
-        _log.info("identities of a certificate not checked", key=record.key, error=str(error))
+        _log.info(
+            "certificate skipped in the scan for unrequested identities because it can't be parsed",
+            key=record.key,
+            error=str(error),
+        )
 
 
 def schedule_identity_scan(base: Base, revocations: Revocations) -> None:

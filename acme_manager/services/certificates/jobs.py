@@ -154,7 +154,10 @@ class Jobs:
         """
         await self.begun()
         if self._nursery is not None and not self._admitted.is_set():
-            told = "this node has just become the leader, and can't read the orders in progress yet"
+            told = (
+                "this node has just become the leader, and has not loaded the orders in progress from storage yet: "
+                "retry in a few seconds"
+            )
             with ending_after(_PATIENCE, StorageUnavailable(told, 2.0)):
                 await self._admitted.wait()
         if key and self._compare is not None and not self.busy(key):
@@ -201,7 +204,7 @@ class Jobs:
     ) -> Job[T]:
         """Start a job, or return the one that already does the same, without waiting."""
         if self._nursery is None:
-            raise NotLeader("this node is not the leader")
+            raise NotLeader("this node is not the leader: retry in a few seconds")
         job: Job[T] = Job(key, signature, quiet)
         if beside:
             self._nursery.start_soon(self._execute, job, work)
@@ -235,15 +238,24 @@ class Jobs:
                 job.value, job.error = await work(job), None
             except AcmeManagerError as error:
                 level = logging.DEBUG if job.quiet else logging.WARNING
-                _log.log(level, "job failed", key=job.key, error=str(error), kind=type(error).__name__, told="late")
+                _log.log(
+                    level,
+                    "certificate operation failed; the error field has the cause",
+                    key=job.key,
+                    error=str(error),
+                    kind=type(error).__name__,
+                    told="late",
+                )
                 job.error = error
             except Exception as error:  # noqa: BLE001 a bug in one job must not take the node down: the API says 500
-                _log.exception("job failed unexpectedly", key=job.key)
+                _log.exception(
+                    "certificate operation failed with an unexpected error; please report this as a bug", key=job.key
+                )
                 job.error = error
             except (trio.Cancelled, BaseExceptionGroup):  # the latter if several tasks did the work
                 job.error = OutcomeUnknown(
-                    "this node stopped being the leader before the work was done; the next leader resumes an order "
-                    "that has been placed: see whether it is done before you send the request again",
+                    "the leader changed before the request was finished. The new leader resumes any order that was "
+                    "already placed: check the certificate before you repeat the request",
                     1.0,
                 )
                 if job.scope.cancel_called:  # by work that supersedes it

@@ -51,7 +51,12 @@ class OwnCertificate:
     use: Callable[[StoredCertificate], Awaitable[None]]
     _news: Bell = attrs.field(factory=Bell, init=False)
     _wishes: Bell = attrs.field(factory=Bell, init=False)
-    _trouble: Told = attrs.field(factory=lambda: Told(_log, "own certificate not ordered", logging.ERROR), init=False)
+    _trouble: Told = attrs.field(
+        factory=lambda: Told(
+            _log, "the server's own TLS certificate could not be ordered; the order will be retried", logging.ERROR
+        ),
+        init=False,
+    )
 
     def wants_changed(self) -> None:
         """Look again now at what is wanted."""
@@ -60,7 +65,7 @@ class OwnCertificate:
 
     async def follow(self) -> None:
         """Load the certificate whenever it has changed. Never returns."""
-        used, told = "", Told(_log, "own certificate not loaded")
+        used, told = "", Told(_log, "the server's own TLS certificate could not be loaded; loading will be retried")
         await self.state.loaded.wait()
         with self.state.certificates.watched_by(lambda key: self._news.ring() if key.startswith(_OWN) else None):
             while True:
@@ -74,7 +79,7 @@ class OwnCertificate:
                     used = stored.certificate.fingerprint
                     told.over()
                     _log.info(
-                        "own certificate loaded",
+                        "the server's own TLS certificate was loaded",
                         purpose=self.purpose,
                         serial=stored.certificate.serial,
                         expires=stored.certificate.expires,

@@ -78,7 +78,7 @@ class PastedKeys:
             if certificate is not None and not disclosure.is_about(certificate):
                 await self._disclosures.forget(certificate.id)
                 self.base.state.disclosures.withdraw(key)
-                _log.info("disclosed key replaced", key=key)
+                _log.info("the certificate's exposed private key has been replaced", key=key)
 
     async def _search(self) -> int:
         """Search all versions of all certificates, from where an earlier search ended; nothing if one has finished."""
@@ -89,7 +89,10 @@ class PastedKeys:
             return 0
         there = await self.base.storage.list(self.base.prefix, skip=keys.ours_prefix(self.base.prefix))
         left = [key for key in there if key > progress.get("upto", "")]
-        _log.info("searching old versions for private keys", secrets=len(left))
+        _log.info(
+            "searching old certificate versions in storage for private keys that were pasted into requests",
+            secrets=len(left),
+        )
         for start in range(0, len(left), _TOGETHER):
             batch = left[start : start + _TOGETHER]
             await together(self._look, batch, at_once=_AT_ONCE)
@@ -99,7 +102,7 @@ class PastedKeys:
             version = await self.base.storage.put(place, {"upto": batch[-1]}, expected=version)
         # If Vault denied something, the next process tries everything again, perhaps with a corrected policy.
         await self.base.storage.put(place, {"upto": ""} if self._denied else {"done": True}, expected=version)
-        _log.info("old versions searched for private keys", removed=removed)
+        _log.info("finished searching old certificate versions for pasted private keys", removed=removed)
         return removed
 
     async def _look(self, key: str) -> None:
@@ -118,7 +121,12 @@ class PastedKeys:
                 continue
             except StorageDenied as error:
                 self._denied = True
-                _log.error("private key not removed from old versions", key=key, error=error)
+                _log.error(
+                    "an exposed private key could not be removed from old certificate versions because storage denied "
+                    "access; correct the Vault policy and restart the leader",
+                    key=key,
+                    error=error,
+                )
             del self._found[key]
         return removed
 
@@ -138,12 +146,16 @@ class PastedKeys:
         if noted:
             await self.base.storage.put(keys.KEY_SEARCH.at(self.base.prefix), {"done": True}, expected=noted)
         _log.warning(
-            "a private key was stored with a certificate, and has been removed",
+            "a private key had been pasted into a certificate's metadata, and has been removed from storage",
             key=id.key,
             versions=sorted(versions),
-            remedy="others may have read it: the certificate's page says how to replace it",
+            remedy=(
+                "other users may have read the key: replace it, as described on the certificate's page in the web UI"
+            ),
         )
-        self.audit.note_own("key.removed", id.key, detail="it was in the certificate's metadata")
+        self.audit.note_own(
+            "key.removed", id.key, detail="the private key had been pasted into the certificate's metadata"
+        )
         return 1
 
     async def _versions_with_keys(self, key: str, id: CertificateId) -> dict[int, Mapping[str, Any] | None]:

@@ -200,11 +200,17 @@ class QueuedRequests:
         if not queued.login:
             token = self._base.state.tokens.get(queued.caller_id)
             if token is None or token.username != queued.owner or has_expired(token, self._base.clock.now()):
-                raise Denied(f"the requester's token {queued.caller_id} has expired or was revoked")
+                raise Denied(
+                    f"the requester's token {queued.caller_id} has expired or was revoked: request the certificate "
+                    "again with a valid token"
+                )
             return token
         session = session_from_json(queued.login)
         if not self._sessions.could_log_in_again(session):
-            raise Denied(f"the access of the requester '{session.name}' has ended or changed")
+            raise Denied(
+                f"the permissions of the requester '{session.name}' were removed or changed: log in and request the "
+                "certificate again"
+            )
         caller = token_from_json(queued.caller_id, queued.rights)
         grant = self._sessions.granted_to(session).get(queued.owner)
         if session.admin or grant is None:

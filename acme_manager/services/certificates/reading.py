@@ -97,7 +97,10 @@ class ReadableCertificates:
         """
         revoker = self._revocations.revoker
         if csr and has_wrong_version(parse_csr(csr).der) and revoker.base.ring.format() < formats.ANY_CSR:
-            told = "it has a version that there is not, and some nodes can't read it before their upgrade"
+            told = (
+                "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
+                "standard (version 1) CSR, or upgrade all nodes"
+            )
             raise InvalidRequest(f"invalid 'csr' parameter: {told}", "csr")
         self._revocations.versions.revoked.check_key(csr)
 
@@ -159,7 +162,7 @@ class ReadableCertificates:
         served, found = read[0].facts.serial, [one.facts for one in read]
         replaced = [one for one in read if one.facts.valid and not one.facts.unrevoked and one.facts.serial != served]
         soon = await self._orders.revoked_next(id, replaced)
-        found = [replace(one, unrevoked="it is being revoked") if one.version in soon else one for one in found]
+        found = [replace(one, unrevoked="revocation is in progress") if one.version in soon else one for one in found]
         return [one for number, one in enumerate(found) if number < _MOST or one.valid]
 
     async def versions_of(self, ids: Collection[CertificateId]) -> Sequence[Sequence[CertificateVersion]]:

@@ -410,7 +410,7 @@ class Removal:
         serial = revocations.versions.judge(found.facts.version, stored).facts.serial
         if self.certificates.was_revoked(serial):  # but Vault has not let us destroy it
             await store.delete(id)
-            raise Rejected("it was revoked, so it can't be restored: request a new certificate")
+            raise Rejected("the certificate was revoked, so it can't be restored: request a new certificate")
         store.publish(stored)
         with suppress(Unavailable):  # the copy expires with the certificate
             if found.copied:

@@ -69,14 +69,19 @@ class Revoker:
         Cluster.confirm raise, and IssuerUnavailable if the CA takes too long.
         """
         if not stored.cert:
-            _log.warning("nothing to revoke: storage has no certificate", key=stored.certificate.id.key)
+            _log.warning(
+                "revocation skipped because the record in storage contains no certificate",
+                key=stored.certificate.id.key,
+            )
             return False
         await self.base.ring.confirm()
         with suppress(Unavailable, InvalidRequest):
             prevent_key_reuse(self.base, self.revoked, stored, leaked=key_known or reason == Reason.keyCompromise)
         issuer = self.base.issuers.get(stored.certificate.actual_issuer)
         limit = self.base.context.settings.common.cert_timeout
-        slow = IssuerUnavailable(f"the CA did not revoke the certificate within {limit:g} s (common.cert_timeout)")
+        slow = IssuerUnavailable(
+            f"the CA did not revoke the certificate within {limit:g} s (common.cert_timeout): try again later"
+        )
         with ending_after(limit, slow) as scope:
             was_valid = await _revoke_at(issuer, stored, reason, scope.deadline)
         with suppress(Unavailable, InvalidRequest):  # then the CA is asked once more
@@ -187,7 +192,7 @@ class Revocations:
             if current.copied:
                 await self.unrevoked.forget(id, current.facts.serial)
         elif current.facts.error:
-            raise StorageUnavailable(f"the secret of certificate '{id.key}' {current.facts.error}")
+            raise StorageUnavailable(f"the storage record of certificate '{id.key}' {current.facts.error}")
         await self._revoke(id, [one for one in others if one.facts.serial != current.facts.serial], reason)
         return versions
 
@@ -199,7 +204,10 @@ class Revocations:
         """
         versions = await self.read(id)
         if any(one.foreign for one in versions):
-            raise InvalidRequest("another program keeps something in its secret in Vault")
+            raise InvalidRequest(
+                "the certificate's secret in Vault also contains data of another program: move that data elsewhere "
+                "first"
+            )
         for one in versions:
             if one.stored is None or one.facts.unrevoked or not one.facts.valid:
                 continue
@@ -245,7 +253,12 @@ class Revocations:
             for one in left:
                 await self._keep(beside[one])
         except StorageDenied as error:  # what is to be written matters more
-            _log.error("other certificates of a record not known", key=id.key, error=error)
+            _log.error(
+                "storage denied access to the certificate's earlier versions, so the server may be unable to revoke "
+                "them later; correct the Vault policy",
+                key=id.key,
+                error=error,
+            )
             return following
         return written
 
@@ -257,7 +270,12 @@ class Revocations:
         try:
             return await self.read(id)
         except StorageDenied as error:
-            _log.error("only the current version can be revoked", key=id.key, error=error)
+            _log.error(
+                "storage denied access to the certificate's earlier versions, so only the current version can be "
+                "revoked; correct the Vault policy",
+                key=id.key,
+                error=error,
+            )
             return await self.versions.read_newest(id)
 
     async def _revoke(self, id: CertificateId, versions: Sequence[ReadVersion], reason: int | None) -> None:
@@ -332,7 +350,8 @@ class Unrevoked:
         """Register the metric, which is 0 on all nodes but the leader."""
         gauge = Gauge(
             "acme_manager_certificates_unrevoked",
-            "Certificates that should have been revoked: their CA has not answered, or has refused; on the leader",
+            "Number of certificates whose revocation is still pending because the CA did not answer or refused; "
+            "reported by the leader only",
             ["state"],
             registry=self.base.context.registry,
         )
@@ -364,7 +383,12 @@ class Unrevoked:
         facts = replace(version.facts, unrevoked=str(error))
         path = await self._keep(attrs.evolve(version, facts=facts, reason=reason), with_key=not refused)
         self._put_off(path, refused=refused)
-        _log.warning("certificate not revoked yet", path=path, error=str(error), told="revocation")
+        _log.warning(
+            "certificate not revoked yet and still valid; the revocation will be retried until it expires",
+            path=path,
+            error=str(error),
+            told="revocation",
+        )
 
     async def keep(self, version: ReadVersion) -> None:
         """As the leader, keep a certificate whose version is about to get lost without revocation."""
@@ -383,7 +407,12 @@ class Unrevoked:
             try:
                 await self.base.storage.destroy(path, [earlier])  # it may have the key
             except StorageDenied as denied:
-                _log.error("key of a certificate not destroyed", path=path, error=denied)
+                _log.error(
+                    "storage denied destroying an old version of a pending revocation, which may contain a private "
+                    "key; correct the Vault policy",
+                    path=path,
+                    error=denied,
+                )
         return path
 
     def _path(self, version: ReadVersion) -> str:
@@ -432,7 +461,12 @@ class Unrevoked:
         await self.base.storage.purge(path)
         self._next.pop(path, None)
         if facts.unrevoked:
-            _log.info("certificate revoked later" if facts.valid else "certificate expired unrevoked", path=path)
+            _log.info(
+                "certificate revoked on retry"
+                if facts.valid
+                else "certificate expired before its revocation succeeded; retries have stopped",
+                path=path,
+            )
         return facts.valid
 
     async def _ask(self, path: str, version: ReadVersion, silent: set[str]) -> bool:
@@ -447,7 +481,7 @@ class Unrevoked:
             self._put_off(path, refused=refused)
             if isinstance(error, IssuerUnavailable):
                 silent.add(version.facts.issuer)
-            _log.info("certificate still not revoked", path=path, error=str(error))
+            _log.info("certificate still not revoked; the revocation will be retried", path=path, error=str(error))
             if refused and version.stored.private_key:
                 await self._keep(attrs.evolve(version, facts=replace(version.facts, unrevoked=str(error))))
             return False

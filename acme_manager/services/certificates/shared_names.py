@@ -62,8 +62,12 @@ class SharedNames:
                     Trouble(
                         key=f"name {name} of {entry.object} in {new}",
                         tone=Tone.WARN,
-                        title=f"{CertificateId.from_key(new).owner} got a certificate for {name}, too",
-                        detail="Unless agreed, let an administrator revoke it, and limit that owner on the page Teams.",
+                        title=f"{CertificateId.from_key(new).owner} also obtained a certificate for {name}",
+                        detail=(
+                            "Another owner now has a certificate for a name that you use. If that is not intended, "
+                            "ask an administrator to revoke the new certificate and to restrict that owner's allowed "
+                            "names on the Teams page."
+                        ),
                         until=until,
                         page=of_certificate(CertificateId.from_key(entry.object)),
                     ),

@@ -108,7 +108,7 @@ class CertificateStore:
         try:
             return stored_from_json(secret.value), secret.version
         except ValueError as error:
-            raise StorageUnavailable(f"the secret of certificate '{id.key}' can't be read: {error}") from error
+            raise StorageUnavailable(f"the storage record of certificate '{id.key}' can't be read: {error}") from error
 
     async def write(self, stored: StoredCertificate, *, expected: int) -> StoredCertificate:
         """Write a new version and publish its metadata; return what was written. Raises StaleVersion."""
@@ -149,7 +149,11 @@ class CertificateStore:
                 on_failure(error)
                 pause = next(pauses)
                 _log.error(
-                    "issued certificate not stored yet", key=stored.certificate.id.key, error=error, retry_in=pause
+                    "certificate was issued but could not be saved to storage; saving will be retried without a new "
+                    "order",
+                    key=stored.certificate.id.key,
+                    error=error,
+                    retry_in=pause,
                 )
                 await trio.sleep(pause)
 

@@ -72,7 +72,9 @@ class RevokedSerials:
     def check_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with a key that others know, if a certificate was revoked for that."""
         if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)))) is not None:
-            told = "a certificate with the key of the CSR was revoked for keyCompromise, or by whoever has the key"
+            told = (
+                "the CSR uses the key of a certificate that was revoked for keyCompromise, or by the holder of the key"
+            )
             raise InvalidRequest(f"invalid 'csr' parameter: {told}: create another key", "csr")
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
@@ -93,7 +95,7 @@ class RevokedSerials:
     def refuse_retired_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with a key that `retire_key` has noted."""
         if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)), _RETIRED)) is not None:
-            problem = "a certificate with the key of the CSR was revoked"
+            problem = "the CSR uses the key of a certificate that was revoked"
             raise InvalidRequest(f"invalid 'csr' parameter: {problem}: create another key", "csr")
 
     def forget_expired(self) -> None:
@@ -115,11 +117,16 @@ def _place_of(key: bytes, prefix: str = _LEAKED) -> str:
 
 
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
-    """One version. Deleted and destroyed ones have no facts, nor have those that can't be read: `error` says why.
+    """One stored version of a certificate.
 
-    `issuer` is the one that issued it, `fingerprint` the server's (domain/keys.py), `key` looks like `ECDSA-256`.
-    `valid` is true until it has expired or been revoked, as far as the server knows. If it should have been revoked,
-    `unrevoked` says why it is not; the server keeps trying.
+    A version that is deleted, destroyed or unreadable has no certificate details. `error` says why a version is
+    unreadable.
+
+    - `issuer`: the issuer that issued this version.
+    - `fingerprint`: the same value as `fingerprint` in the certificate's metadata.
+    - `key`: the key type, such as `ECDSA-256`.
+    - `valid`: true until the version expires or this server revokes it.
+    - `unrevoked`: why a requested revocation has not succeeded yet. The server keeps retrying.
     """
 
     version: int
@@ -220,7 +227,12 @@ class Versions:
         try:
             found = others_in(current.stored)
         except ValueError as error:  # edited by hand
-            _log.error("other certificates of a record can't be read, ignored", key=id.key, error=str(error))
+            _log.error(
+                "the list of earlier versions in the certificate's storage record is damaged and was ignored; the "
+                "server may be unable to revoke these versions",
+                key=id.key,
+                error=str(error),
+            )
             return ()
         existing = []
         for one in found:
@@ -241,7 +253,12 @@ class Versions:
             if ours:
                 await self.base.storage.destroy(self._key(id), ours)
         except StorageDenied as error:
-            _log.error("keys of revoked certificates not destroyed", key=id.key, error=error)
+            _log.error(
+                "storage denied destroying revoked certificate versions, so their private keys remain in storage; "
+                "correct the Vault policy",
+                key=id.key,
+                error=error,
+            )
 
     async def _read(self, id: CertificateId, info: VersionInfo) -> ReadVersion:
         bare = CertificateVersion(

@@ -88,8 +88,9 @@ class Budgets:
         seconds, reason = self.wait(issuer, wanted)
         if seconds:
             raise BudgetSpent(
-                f"rate limited until {self.end_of(seconds)}: issuer '{issuer}': not ordered, because the CA would"
-                f" refuse it now: {reason} (our budget for this CA, issuer.{issuer}.limits)",
+                f"rate limited until {self.end_of(seconds)}: issuer '{issuer}': the order was not sent because it "
+                f"would exceed the CA's rate limit: {reason} (issuer.{issuer}.limits). Retry after that time, or use "
+                "another issuer",
                 retry_after=seconds,
             )
         self.spend(issuer, wanted)
@@ -137,7 +138,13 @@ class Budgets:
             error.args = (f"rate limited until {self.end_of(seconds)}: {error}", *error.args[1:])
             buckets = blamed(error.problem, names)
             about = ", ".join(bucket.about for bucket in buckets) or "all orders"
-            _log.warning("rate limited by the CA", issuer=issuer, about=about, error=str(error), told="rate_limit")
+            _log.warning(
+                "rate limited by the CA; affected orders are paused until the limit resets",
+                issuer=issuer,
+                about=about,
+                error=str(error),
+                told="rate_limit",
+            )
             self._as_leader(issuer, budget.pause(buckets, seconds, at))
         elif error.problem is not None:
             failed = failed_names(error.problem, names)
@@ -148,7 +155,11 @@ class Budgets:
         try:
             self._write(issuer, changes)
         except Unavailable as error:
-            _log.info("budget not updated", issuer=issuer, error=str(error))
+            _log.info(
+                "the usage of the CA's rate limits was not recorded because this node is no longer the leader",
+                issuer=issuer,
+                error=str(error),
+            )
 
     def _write(self, issuer: str, changes: Mapping[str, datetime | None]) -> None:
         for key, at in changes.items():
@@ -168,7 +179,11 @@ class Budgets:
             if len(ledger) > _MOST:
                 least = heapq.nsmallest(len(ledger) - _MOST, ledger, key=lambda key: (_relevance(key), ledger[key]))
                 self._write(issuer, dict.fromkeys(least))
-                _log.info("too many budgets to keep, the fullest dropped", issuer=issuer, forgotten=len(least))
+                _log.info(
+                    "too many rate limit counters for this CA; the least used counters were dropped",
+                    issuer=issuer,
+                    forgotten=len(least),
+                )
 
     def _changed(self, key: str, at: datetime | None) -> None:
         issuer, _, inner = key.partition("/")
@@ -299,12 +314,13 @@ class BudgetCollector(Collector):
         """Yield what is left now."""
         remaining = GaugeMetricFamily(
             f"{PREFIX}_issuer_budget_remaining",
-            "What is left of a CA's rate limit; for limits per name or domain, of the one with the least left",
+            "Remaining capacity of a CA's rate limit; for limits per name or domain, the lowest remaining capacity",
             labels=["issuer", "limit"],
         )
         paused = GaugeMetricFamily(
             f"{PREFIX}_issuer_paused_until_timestamp_seconds",
-            "Unix time until which the CA accepts no orders from us, 0 when it accepts them",
+            "Unix time until which orders at the CA are paused because of a rate limit error; 0 if orders are not "
+            "paused",
             labels=["issuer"],
         )
         at = self._budgets.now()

@@ -95,7 +95,11 @@ def spend(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datet
         start, count = usage.window_start_at, usage.request_count
         if count >= limit.max_requests:
             seconds = max(1, math.ceil((usage.end(limit.window) - at).total_seconds()))
-            whose = "" if id.issuer or id.name else f" ('{id.owner}' may order {limit.max_requests} a week)"
+            whose = (
+                ""
+                if id.issuer or id.name
+                else f" (the team '{id.owner}' has a weekly order limit of {limit.max_requests})"
+            )
             raise RateLimited(f"rate limit exceeded{whose}, retry after {seconds}s", seconds)
     return Usage(
         owner=id.owner,
@@ -131,7 +135,8 @@ class RateLimits:
         self._state, self._progress, self._clock, self._settings = base.state, progress, context.clock, context.settings
         self._blocked = Counter(
             "acme_manager_rate_limit_blocked",
-            "Requests rejected by this node as the leader, because of common.rate_limit_* or the token's own limits",
+            "Number of requests that this node rejected as the leader because of common.rate_limit_*, a token's rate "
+            "limit or a team's weekly order limit",
             ["issuer", "owner", "operation"],
             registry=context.registry,
         )

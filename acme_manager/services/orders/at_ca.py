@@ -49,7 +49,7 @@ _ABSENCE, _LOOK = 3600.0, 0.25  # seconds that an order waits for its ACME clien
 _GIVE_WAY = 10.0  # seconds after which it ends if another certificate needs the order
 
 
-_PRESENTING = "the challenge responses are not in place yet"
+_PRESENTING = "the challenge responses (such as DNS records) are not visible yet"
 _VALIDATING = "the CA is still validating the names"
 _STAGES = {
     Step.PRESENTED: _VALIDATING,
@@ -112,10 +112,10 @@ class Order:
         if self._time.cancelled_caught and self._alone:
             if trio.current_time() >= self._end:
                 await self.open_orders.forget(self.record)
-            raise OrderStalled(f"issuer '{self.issuer}': no certificate in time: {self._stage}")
+            raise OrderStalled(f"issuer '{self.issuer}': the order timed out: {self._stage}")
         if self._time.cancelled_caught:
             limit = f"{self.settings.common.cert_timeout:g} s (common.cert_timeout)"
-            raise IssuanceTimedOut(f"the order was not finished within {limit}; the next request resumes it")
+            raise IssuanceTimedOut(f"the order was not finished within {limit}: repeat the request to resume the order")
 
     def _begin(self) -> None:
         self._time.deadline = trio.current_time() + self.settings.common.cert_timeout
@@ -163,11 +163,16 @@ class Order:
         """
         config = self.settings.issuers.get(self.issuer)
         if self._stage == _VALIDATING and not self._alone and config is not None and config.fallback:
-            raise OrderStalled(f"issuer '{self.issuer}': {self._stage}", wait)
+            raise OrderStalled(f"issuer '{self.issuer}': the order is taking too long: {self._stage}", wait)
         if not self._alone:
             self._alone, self._end = True, trio.current_time() + self.longest
             key = self.record.certificate.id.key
-            _log.info("order goes on without its callers", key=key, issuer=self.issuer, next_look=wait)
+            _log.info(
+                "order is taking longer than the request can wait, and continues in the background",
+                key=key,
+                issuer=self.issuer,
+                next_look=wait,
+            )
             await self._slot.aclose()
         self._time.deadline = self._end
         self._tell(wait)
@@ -197,13 +202,19 @@ class OrderAtCa:
                 try:
                     return await self._see_through(found or await issuer.place(order.request, order.until), left.traces)
                 except OrderLost as error:
-                    _log.info("order replaced", issuer=order.issuer, reason=str(error))
+                    _log.info(
+                        "the CA can't continue the order; placing a new order", issuer=order.issuer, reason=str(error)
+                    )
                 return await self._see_through(await issuer.place(order.request, order.until), left.traces)
             finally:
                 with trio.move_on_after(_CLEAN_UP, shield=True) as scope:
                     await self._remove(left.traces)
                 if scope.cancelled_caught:
-                    _log.warning("challenge of an earlier process not removed in time", issuer=order.issuer)
+                    _log.warning(
+                        "timed out removing the challenge responses of an interrupted order; stale _acme-challenge "
+                        "records may remain in DNS",
+                        issuer=order.issuer,
+                    )
 
     async def _see_through(self, placed: CaOrder, old: Sequence[Trace]) -> IssuedChain:
         order = self.order
@@ -297,16 +308,22 @@ class OrderAtCa:
         """
         if not self.order.is_client_lost():
             return
-        told = "order waits for its ACME client, since the last leader is gone"
+        told = "the leader changed during an ACME client's order; waiting for the client to reconnect"
         _log.info(told, issuer=self.order.issuer, order=placed.url)
         await self.order.go_on_alone(_LOOK)
         began = trio.current_time()
         while self.order.is_client_lost():
             waited = trio.current_time() - began
             if waited > _ABSENCE:
-                raise IssuanceFailed("its ACME client was at a node that has died, and has not come back since")
+                raise IssuanceFailed(
+                    "the ACME client lost its connection when a node failed, and has not reconnected: run the client "
+                    "again"
+                )
             if waited > _GIVE_WAY and self.issuer.is_awaited(placed):
-                raise IssuanceFailed("there was no CSR in time, and another certificate needs the order")
+                raise IssuanceFailed(
+                    "the ACME client did not reconnect in time, and another certificate needs the same order at the "
+                    "CA: run the client again"
+                )
             await trio.sleep(_LOOK)
 
     async def _collect(self, placed: CaOrder) -> IssuedChain:
@@ -325,8 +342,8 @@ class OrderAtCa:
             async with patience.asking():
                 placed = await self.issuer.look(placed, self.order.until)
             if placed.finalized and not placed.taken and patience.spent > _HOUR:
-                told = f"the CA has had the CSR for an hour, and the order is still '{placed.status}'"
-                raise IssuerUnavailable(f"issuer '{self.order.issuer}': {told}; the next attempt sends it again")
+                told = f"the CA received the CSR an hour ago, but the order's status is still '{placed.status}'"
+                raise IssuerUnavailable(f"issuer '{self.order.issuer}': {told}; the next attempt sends the CSR again")
         return placed
 
     async def _remove(self, traces: Sequence[Trace]) -> None:
@@ -335,7 +352,12 @@ class OrderAtCa:
         try:
             await self.solver.remove(traces)
         except ChallengeFailed as error:
-            _log.warning("challenge of an earlier process not removed", issuer=self.order.issuer, error=str(error))
+            _log.warning(
+                "the challenge responses of an interrupted order could not be removed; stale _acme-challenge records "
+                "may remain in DNS",
+                issuer=self.order.issuer,
+                error=str(error),
+            )
 
 
 @attrs.define(eq=False)
@@ -369,7 +391,11 @@ class Patience:
                 if trio.current_time() - self._heard > _HOUR:
                     raise
                 self._again = error.retry_after
-                _log.info("certificate not available yet", issuer=self.order.issuer, reason=str(error))
+                _log.info(
+                    "the CA is temporarily unavailable; the order stays open and will be polled again",
+                    issuer=self.order.issuer,
+                    reason=str(error),
+                )
         await self._wait(self._again)
 
     async def pause(self, wait: float) -> None:

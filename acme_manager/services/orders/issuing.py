@@ -141,10 +141,16 @@ class Issuing:
             )
             notice = shortened_lifetime(stored.certificate)
             if notice:
-                _log.info("lifetime shortened", key=wanted.id.key, issuer=order.issuer, notice=notice)
+                _log.info(
+                    "certificate was issued with a shorter lifetime than requested",
+                    key=wanted.id.key,
+                    issuer=order.issuer,
+                    notice=notice,
+                )
             if cut_short(issued.chain) is not None:
                 _log.warning(
-                    "the CA's own certificate expires, and this one with it: the CA needs a new one",
+                    "the certificate is only usable until the CA's own certificate expires; renew the CA's "
+                    "certificate, or use another issuer",
                     key=wanted.id.key,
                     issuer=order.issuer,
                     expires=stored.certificate.expires,
@@ -320,10 +326,15 @@ class Issuing:
             try:
                 done = await self.base.context.plugins.run(plugin, HOOK, arguments)
             except PluginFailed as error:
-                raise OrderRefused(f"not ordered: {error}") from error
+                raise OrderRefused(
+                    f"the certificate was not ordered because a pre-issuance hook failed: {error}"
+                ) from error
             if done.returncode:
-                why = f"plugin '{plugin.name}' rejected it with exit code {done.returncode}; {LEADERS_LOG}"
-                raise OrderRefused(f"not ordered: {why}")
+                why = (
+                    f"the pre-issuance hook '{plugin.name}' rejected the order with exit code {done.returncode}; "
+                    f"{LEADERS_LOG}"
+                )
+                raise OrderRefused(f"the certificate was not ordered: {why}")
 
     async def _with_slot(self, name: str, slot: AsyncExitStack) -> Issuer:
         """Return the issuer once it has a slot. Raises InvalidRequest if it has left the configuration meanwhile."""

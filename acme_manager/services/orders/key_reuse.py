@@ -51,7 +51,10 @@ class KeyReuse:
         ):
             if key := await self._load(current):
                 return key
-            _log.warning("stored key can't be reused, generating a new key", key=wanted.key)
+            _log.warning(
+                "the stored private key is missing, damaged or compromised and can't be reused; generating a new key",
+                key=wanted.key,
+            )
         key_type = parse_key_type(wanted.key_type or DEFAULT_KEY_TYPE)
         if key_type.slow:  # RSA can take seconds, and the library lets other threads run meanwhile
             return await trio.to_thread.run_sync(make_key, key_type)
@@ -107,7 +110,7 @@ class KeyReuse:
         if current.revoked_at or (renewal.ari is not None and renewal.ari.revoked):
             return "the certificate was revoked"
         if self._state.disclosed(current):
-            return "the key was disclosed"
+            return "the key was exposed"
         if renewal.cause == REFUSED_KEY:
             return "the CA refused the key"
         for operation in self._state.open_operations:

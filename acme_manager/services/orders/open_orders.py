@@ -103,7 +103,12 @@ class OpenOrders:
         try:
             solver = self.base.issuers.solver_for(record.ordered)
         except Rejected as error:  # its issuer or its provider is no longer configured
-            _log.warning("challenges not removed", key=record.certificate.id.key, error=str(error))
+            _log.warning(
+                "the challenge responses of an abandoned order were not removed because its issuer or DNS provider is "
+                "no longer configured; delete stale _acme-challenge records manually",
+                key=record.certificate.id.key,
+                error=str(error),
+            )
             return
         await solver.remove(record.order.traces)
 
@@ -112,7 +117,12 @@ class OpenOrders:
         try:
             await self._clean_up(record)
         except ChallengeFailed as error:
-            _log.warning("challenges not removed", key=record.certificate.id.key, error=str(error))
+            _log.warning(
+                "the challenge responses of an abandoned order could not be removed; stale _acme-challenge records "
+                "may remain in DNS",
+                key=record.certificate.id.key,
+                error=str(error),
+            )
 
     async def settle(self, record: OrderRecord) -> None:
         """Finish an order whose certificate is stored: revoke the old one if requested, and forget the order."""
@@ -121,7 +131,12 @@ class OpenOrders:
             await self._revoke_old(record)
         except AcmeManagerError as error:
             # The record stays, so that this is retried (services/operations/runs.py), by the next leader too.
-            _log.error("old certificate not revoked yet", key=record.certificate.id.key, error=error)
+            _log.error(
+                "the new certificate is stored, but the old certificate is not revoked yet; the revocation will be "
+                "retried",
+                key=record.certificate.id.key,
+                error=error,
+            )
             return
         await self.forget(self.of(record.certificate.id))
 
@@ -164,7 +179,12 @@ class OpenOrders:
             id, reason, upto=record.expected, spare_clients=not everything, leaked=leaked
         )
         if spared:
-            _log.warning("earlier certificates not revoked: their ACME client may use them", key=id.key, serials=spared)
+            _log.warning(
+                "earlier certificates were not revoked because an ACME client may still use them; revoke them by "
+                "serial number once they are unused",
+                key=id.key,
+                serials=spared,
+            )
         if spared and old is not None:
             state.note_spared(old)
 
@@ -177,7 +197,12 @@ class OpenOrders:
             await self.order_records.forget(record)
         except AcmeManagerError as error:
             # It stays in `records`: the next order replaces the record, a deletion removes it.
-            _log.warning("record of a finished order not removed", key=record.certificate.id.key, error=str(error))
+            _log.warning(
+                "the record of a finished order could not be removed from storage; this is harmless, and the next "
+                "order replaces the record",
+                key=record.certificate.id.key,
+                error=str(error),
+            )
             self.to_revoke.discard(record.certificate.id.key)
         else:
             self._forgotten(record)
@@ -235,9 +260,18 @@ class LeftRecords:
                 pauses = self._next[path][1] if path in self._next else iter(_PAUSES)
                 pause = next(pauses)
                 self._next[path] = trio.current_time() + pause, pauses
-                _log.info("TXT record still not removed", name=value.get("name"), reason=why, next_in=pause)
+                _log.info(
+                    "challenge TXT record could not be removed from DNS; removal will be retried",
+                    name=value.get("name"),
+                    reason=why,
+                    next_in=pause,
+                )
                 return False
-            _log.error("TXT record given up", name=value.get("name"), reason=why)
+            _log.error(
+                "giving up on removing a challenge TXT record after 30 days; delete the record from DNS manually",
+                name=value.get("name"),
+                reason=why,
+            )
         await self.storage.purge(path)
         return True
 
@@ -256,10 +290,13 @@ class LeftRecords:
             if not self._is_older(value, _SHOWN) or not await self.solvers.is_gone(record):
                 return str(error)
         except Exception as error:  # noqa: BLE001 a bug in a provider must not keep the records of others
-            _log.exception("provider failed", provider=value.get("provider"))
+            _log.exception(
+                "the DNS provider failed unexpectedly while removing a challenge TXT record; removal will be retried",
+                provider=value.get("provider"),
+            )
             return type(error).__name__
         self.solvers.metrics.removed_later.labels(record.provider).inc()
-        _log.info("TXT record removed later", name=record.name, provider=record.provider)
+        _log.info("leftover challenge TXT record removed on retry", name=record.name, provider=record.provider)
         return ""
 
     def _is_older(self, value: Mapping[str, str], age: timedelta) -> bool:

@@ -147,7 +147,12 @@ class OrderRecords:
                     if without_pasted_keys(value) is not value:
                         await self._write_without_keys(key, records[-1])
             except ValueError as error:  # written by another version, or edited by hand
-                _log.error("order in storage can't be read, ignored", key=key, error=str(error))
+                _log.error(
+                    "unfinished order in storage can't be read and will not be resumed; request or renew the "
+                    "certificate again",
+                    key=key,
+                    error=str(error),
+                )
         return records
 
     async def _write_without_keys(self, key: str, record: OrderRecord) -> None:
@@ -156,7 +161,12 @@ class OrderRecords:
         try:
             await self._storage.destroy(key, range(1, (await self._storage.get(key)).version))
         except StorageDenied as error:  # these versions go with the record, once the order is finished
-            _log.warning("old versions of an order's record not destroyed", key=key, error=str(error))
+            _log.warning(
+                "storage denied destroying old versions of an order record that contain a pasted private key; they "
+                "are removed when the order finishes",
+                key=key,
+                error=str(error),
+            )
 
 
 def _readable(value: Mapping[str, Any] | None) -> OrderRecord | None:
@@ -238,7 +248,13 @@ class Spool:
             replace_text(path, chain)
             replace_text(path.with_suffix(_ORDER), order)  # last, so that it never goes with an older copy
         except OSError as error:
-            _log.warning("safety copy not written", key=id.key, path=str(path), error=str(error))
+            _log.warning(
+                "the issued certificate could not be backed up to disk while storage is unavailable; after a restart, "
+                "it must be downloaded from the CA again",
+                key=id.key,
+                path=str(path),
+                error=str(error),
+            )
 
     def load(self, id: CertificateId, order: str) -> str:
         """Return the copy of what the order with that URL yielded; empty if there is none."""
@@ -257,7 +273,12 @@ class Spool:
             path.unlink(missing_ok=True)
             path.with_suffix(_ORDER).unlink(missing_ok=True)
         except OSError as error:
-            _log.warning("safety copy not removed", key=id.key, path=str(path), error=str(error))
+            _log.warning(
+                "the temporary copy of a certificate could not be removed from disk; you can delete the file",
+                key=id.key,
+                path=str(path),
+                error=str(error),
+            )
 
     def _path(self, id: CertificateId) -> Path | None:
         if self._root is None:

@@ -29,7 +29,8 @@ async def revoke_rejected(revocations: Revocations, record: OrderRecord, chain: 
         await _revoke_or_queue(revocations, StoredCertificate(certificate=certificate, cert=leaf))
     except (AcmeManagerError, ValueError) as error:
         _log.error(
-            "rejected certificate not revoked: revoke it in the PKI engine",
+            "a wrongly issued certificate was discarded but could not be revoked, and is still valid; revoke it in "
+            "the PKI engine",
             key=record.certificate.key,
             issuer=record.ordered.issuer,
             certificate=chain,

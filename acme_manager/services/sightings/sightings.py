@@ -147,7 +147,10 @@ class Sightings:
         replaces and removes only its own sightings, and those whose token no longer exists.
         """
         if self.base.ring.format() < formats.SIGHTINGS:
-            raise Conflict("certificates of others have to wait until every node runs this version")
+            raise Conflict(
+                "discovered certificates can't be submitted while some nodes run an older release: upgrade all nodes "
+                "first"
+            )
         now = self._now()
         found = await aside(len(told.found) > _FEW, read_findings, told, owner, now, reporter)
         source = self._seen.by_key(source_of(owner, told.by))
@@ -182,7 +185,10 @@ class Sightings:
         for known, times in ((self._seen.of(short(owner)), 1), (self._seen.records(), _MOST_OF_ALL)) if new else ():
             size = sum(len(one.names) for one in (*known, *new))
             if len(known) + len(new) > _MOST * times or size > _LARGEST * times:
-                told = f"there is no room for more than {len(known):,} certificates of others: report fewer"
+                told = (
+                    f"the limit for discovered certificates is reached, with {len(known):,} stored: submit fewer "
+                    "certificates, or wait until old entries expire"
+                )
                 raise InvalidRequest(told, "found")
 
     def _count(self, owner: str, changes: int, now: int) -> None:
@@ -190,20 +196,36 @@ class Sightings:
         if self._day != now // DAY:
             self._day, self._changes = now // DAY, Counter()
         if changes and self._changes[owner] + changes > _MOST_CHANGES:
-            raise RateLimited("too many certificates of others have come and gone today", DAY - now % DAY)
+            raise RateLimited(
+                "too many discovered certificates were added or removed for this owner today: try again tomorrow (UTC)",
+                DAY - now % DAY,
+            )
         self._changes[owner] += changes
 
     async def leave(self, certificate: SeenCertificate, why: str, by: str, until: int) -> None:
         """As the leader, have nobody told of a certificate, and of those that replace it. Raises InvalidRequest."""
         if certificate.protected_by:
             teams = ", ".join(f"'{team}'" for team in certificate.protected_by)
-            raise InvalidRequest(f"a name is protected by {teams}: ask that team or an administrator to do this", "why")
+            raise InvalidRequest(
+                f"the certificate has a name that is protected by {teams}: ask that team or an administrator to "
+                "ignore the certificate",
+                "why",
+            )
         if certificate.partly:
-            raise InvalidRequest("it has names of others, who have to say that", "why")
+            raise InvalidRequest(
+                "the certificate also has names that are not yours: ask an administrator to ignore the certificate",
+                "why",
+            )
         if not why or until <= self._now():
-            raise InvalidRequest("say why it can stay, and until when", "until" if why else "why")
+            raise InvalidRequest(
+                "to ignore a certificate, give a reason and a date in the future", "until" if why else "why"
+            )
         if len(self._left) >= _MOST_LEFT:
-            raise InvalidRequest(f"{_MOST_LEFT} certificates are left alone already, which is the limit", "why")
+            raise InvalidRequest(
+                f"the limit of {_MOST_LEFT} ignored certificates is reached: wait until one of these exceptions "
+                "expires",
+                "why",
+            )
         self._left.entries.put(certificate.about.subject, Left(why=why, by=by, until=until))
         self._touched.add(certificate.about.certificate)
 
@@ -246,7 +268,10 @@ class Sightings:
         for one in await self.find(access):
             if one.about.certificate == certificate:
                 return self.current(one, access)
-        raise NotFound("nobody has seen this certificate lately")
+        raise NotFound(
+            "no source has reported this certificate recently, or you may not see it: see the Discovery page for the "
+            "current list"
+        )
 
     def current(self, one: SeenCertificate, access: Access) -> SeenCertificate:
         """Return what a certificate is at this moment: our own may have changed since somebody has looked at all."""
