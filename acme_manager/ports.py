@@ -358,7 +358,10 @@ class IssuerFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trust(msgspec.Struct, frozen=True, kw_only=True):
-    """What others need to judge certificates of a CA, in PEM. The lists end after 14 days: fetch them each day."""
+    """The trust bundle of a private CA, in PEM: its root certificates (`roots`) and its CRLs (`revoked`).
+
+    The CRLs expire after 14 days, so fetch them daily.
+    """
 
     roots: str
     revoked: str  # a list of what was revoked for each of its CAs

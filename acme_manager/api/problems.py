@@ -35,11 +35,14 @@ _MOST = 100  # complaints, or messages of the CA
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An error response (RFC 9457 problem details).
+    """An API error response (RFC 9457).
 
-    `type` is the URL of an explanation. `complaints` lists the validation errors, `changes` the fields that another
-    request has changed, and `issuer_problem` is the CA's own response. `error`, `err`, `owner`, `issuer`, `domain`
-    and `name` are for older clients. `pending_approvals` has the IDs of the approval requests that are still open.
+    - `type`: the URL of an explanation of this kind of error.
+    - `complaints`: the validation errors, one for each invalid field.
+    - `changes`: the fields that another request has changed in the meantime.
+    - `issuer_problem`: the CA's own error response.
+    - `pending_approvals`: the IDs of the approval requests that must be approved first.
+    - `error`, `err`, `owner`, `issuer`, `domain`, `name`: kept for older clients.
     """
 
     type: str

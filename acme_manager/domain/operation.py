@@ -29,7 +29,7 @@ from acme_manager.errors import InvalidRequest
 
 
 class OperationKind(enum.StrEnum):
-    """What is done with each certificate."""
+    """The action that a bulk operation performs on each selected certificate."""
 
     REPLACE = "replace"
     """Issue a new one with a new key; then, if requested, revoke the old one."""
@@ -42,7 +42,7 @@ class OperationKind(enum.StrEnum):
 
 
 class OperationState(enum.StrEnum):
-    """The state of an operation."""
+    """The state of a bulk operation."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -148,7 +148,11 @@ MOST_FAILURES = 100  # per record
 
 @attrs.frozen(kw_only=True)
 class Outcome:
-    """The result of a drill so far: how many certificates were seen in use, and after how many seconds."""
+    """The result of a mass-revocation drill so far.
+
+    `reached` is the number of replaced certificates that were verified as deployed. `first`, `median` and `last` are
+    the seconds until deployment.
+    """
 
     reached: int
     first: int

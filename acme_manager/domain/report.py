@@ -33,9 +33,9 @@ Facts = tuple[object, ...]
 
 @attrs.frozen(kw_only=True)
 class Served:
-    """What a service showed when it was checked. `why` says what is wrong unless it is `ok`.
+    """The certificate that a service presented to the agent's TLS probe. If `ok` is false, `why` is the error.
 
-    `at` is when that was, `not_after` until when it is valid, both in RFC 3339.
+    `at` is the time of the probe, and `not_after` is the certificate's expiry, both in RFC 3339.
     """
 
     ok: bool = False
@@ -58,12 +58,15 @@ class Served:
 
 @attrs.frozen(kw_only=True)
 class Installed:
-    """A certificate in use on a host, and what the service shows if a check is configured.
+    """A certificate that is installed on a host, with the result of the deployment verification.
 
-    `fingerprint` is the server's; `installed_at` is in RFC 3339; `check` is `host:port` or `host:port/protocol`.
-    `unseen` says why the check can't see what the service shows; then there is no `served`. With `listed`, the host's
-    configuration has the certificate, so its agent would request it again. With `keep_key`, that configuration asks
-    to keep the private key at renewals.
+    - `fingerprint`: the `fingerprint` from the certificate's metadata on the server.
+    - `installed_at`: the time of installation, in RFC 3339.
+    - `check`: the endpoint that the agent probes: `host:port` or `host:port/protocol`.
+    - `served`: the result of the probe.
+    - `unseen`: why the agent could not verify the deployment; replaces `served`.
+    - `listed`: true if the certificate is in the agent's configuration, so the agent would request it again.
+    - `keep_key`: true if the agent's configuration asks to keep the private key at renewals.
     """
 
     issuer: str = ""
@@ -90,9 +93,9 @@ class Installed:
 
 @attrs.frozen(kw_only=True)
 class Foreign:
-    """A certificate that a service of the host shows, and that its agent does not look after.
+    """An unmanaged certificate: a service on the host presents it, but the host's agent does not manage it.
 
-    `names` are separated by commas; `not_after` is in RFC 3339; `service` is as people call it, with its port.
+    `names` are separated by commas. `not_after` is the expiry, in RFC 3339. `service` is the service's name and port.
     """
 
     names: str = ""
@@ -103,10 +106,13 @@ class Foreign:
 
 @attrs.frozen(kw_only=True)
 class Report:
-    """Everything that one host reports. `version` is the agent's.
+    """An agent's report about the certificates on one host.
 
-    `redelivers`: it is a destination, and its agent delivers again if `/api/v1/events` says so. `undone` is what the
-    agent leaves to people, and why. `crls` are the CRLs that the agent has installed.
+    - `version`: the agent's version.
+    - `redelivers`: true for a destination whose agent delivers the certificates again when `/api/v1/events` asks for
+      it.
+    - `undone`: work that the agent has left for an administrator to do manually, with the reason.
+    - `crls`: the CRLs that the agent has installed.
     """
 
     host: str = ""
@@ -218,7 +224,7 @@ def _without_time(installed: Installed) -> tuple[object, ...]:
 
 
 class HostUse(enum.StrEnum):
-    """What a host does with a certificate, worst first."""
+    """The deployment status of a certificate on a host, ordered from worst to best."""
 
     REFUSED = "refused"  # the delivery of the current certificate has failed
     OLD_SERVED = "old_served"  # the current one is installed, but a service shows another

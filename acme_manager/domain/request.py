@@ -28,7 +28,7 @@ def _limit(default: Any, *mistakes: str) -> Any:
 
 @attrs.frozen(kw_only=True)
 class RenewParams:
-    """The body of POST `/api/v1/certificate/renew` and `…/restore`: a certificate by name, or by issuer and domain."""
+    """The certificate to renew or restore: either `name`, or `issuer` and `domain`."""
 
     issuer: str = ""
     domain: str = attrs.field(default="", converter=bare_name)
@@ -46,8 +46,9 @@ class RenewParams:
 class ReplaceKeyParams(RenewParams):
     """The body of POST `/api/v1/certificate/replace-key`: a certificate by `name`, or by `issuer` and `domain`.
 
-    `reason` is the revocation reason of the old certificate, by RFC 5280 number or name. With the API key, `owner` is
-    required, and `end_tokens` can have the IDs of tokens that must not read the new key: they are revoked first.
+    `reason` is the revocation reason of the old certificate, by RFC 5280 number or name. With the admin API key,
+    `owner` is required, and `end_tokens` can list the IDs of tokens to revoke first, so that they can't read the new
+    key.
     """
 
     owner: str = ""
@@ -57,10 +58,10 @@ class ReplaceKeyParams(RenewParams):
 
 @attrs.frozen(kw_only=True)
 class LockOutParams:
-    """The body of POST `/api/v1/hosts/lock-out`: the `owner` and the name of the `host`, as in its reports.
+    """The body of POST `/api/v1/hosts/lock-out`: the `owner`, and the `host` name as shown on the Hosts page.
 
-    `reason` is the revocation reason, by RFC 5280 number or name. `revoke_shared_tokens` confirms that other hosts
-    with the same token lose it too. With `preview`, nothing is changed.
+    `reason` is the revocation reason, by RFC 5280 number or name. Set `revoke_shared_tokens` to confirm that other
+    hosts with the same token also lose access. With `preview`, nothing is changed.
     """
 
     owner: str = ""
@@ -72,17 +73,20 @@ class LockOutParams:
 
 @attrs.frozen(kw_only=True)
 class TokenParams:
-    """The body of POST and PUT `/api/v1/token`.
+    """The body of POST and PUT `/api/v1/token`: the settings of an API token.
 
-    `username` owns everything created with the token. `scope` has any of `create`, `read`, `update` and `delete`.
-    `duration` is the lifetime, such as `1y2w3d4h5m`; without it, the token never expires. Its holder can renew it for
-    as long as `renewable_for` says, each time for the `duration` (POST `/api/v1/token/self/renew`). `domains` and
-    `issuers` have patterns: the token reaches only certificates whose issuer and all of whose names they cover.
-    `rate_limit_window` and `rate_limit_max_requests` override `common.rate_limit_*`. `purpose` tells people what the
-    token is for, and is shown with everything that it does. `id` is for PUT.
+    - `id`: with PUT, the token to change.
+    - `username`: the owner of all certificates that are created with the token.
+    - `scope`: any of `create`, `read`, `update`, `delete` and `report`.
+    - `duration`: the lifetime, such as `90d` or `1y2w3d4h5m`. Without it, the token never expires.
+    - `renewable_for`: the period during which the token can renew itself, each time for `duration` (POST
+      `/api/v1/token/self/renew`).
+    - `domains`, `issuers`: patterns. The token can only access certificates whose issuer and names all match.
+    - `rate_limit_window`, `rate_limit_max_requests`: override `common.rate_limit_*`.
+    - `purpose`: a description, which the audit log shows with every action of the token.
 
-    PUT keeps the current value of every field that is omitted or `null`. To remove a restriction, send it empty: `""`,
-    `[]` or `0`. With `keep_secret`, PUT leaves the secret, the owner and the expiry date unchanged.
+    PUT keeps the current value of every field that is omitted or `null`. To remove a restriction, send an empty value:
+    `""`, `[]` or `0`. With `keep_secret`, PUT leaves the secret, the owner and the expiry date unchanged.
     """
 
     id: str = ""  # PUT only
@@ -103,9 +107,10 @@ class TokenParams:
 
 @attrs.frozen(kw_only=True)
 class RenewalParams:
-    """The body of PUT `/api/v1/token/{token_id}/renewal`: for how long the token's holder can renew it from now on.
+    """The body of PUT `/api/v1/token/{token_id}/renewal`.
 
-    `renewable_for` is like `duration` of a token; empty: no longer.
+    `renewable_for` is the period, from now, during which the token can renew itself, such as `1y`. An empty value turns
+    renewal off.
     """
 
     renewable_for: str = ""
@@ -113,9 +118,10 @@ class RenewalParams:
 
 @attrs.frozen(kw_only=True)
 class HostParams:
-    """The body of POST `/api/v1/invitation/host`: a code, and the name of the host that uses it, as in its reports.
+    """The body of POST `/api/v1/invitation/host`: an enrollment token (`code`), and the name of the `host`.
 
-    Without `host`, the code is not used, nor with `trouble`, which says what is in the way there.
+    The enrollment token is not used up if `host` is omitted, or if `trouble` is set. `trouble` is an error message that
+    says why the host can't be enrolled yet.
     """
 
     code: str = attrs.field(default="", repr=False)
@@ -125,23 +131,34 @@ class HostParams:
 
 @attrs.frozen(kw_only=True)
 class OperationParams:
-    """The body of POST `/api/v1/operations/replace`, `renew` and `revoke`: which certificates, and how to process them.
+    """The body of a bulk operation: filters that select certificates, and options.
 
-    A certificate is selected if it matches every field that is set, and was issued before the operation started. A
-    field matches if one of its values does, `labels` (`name=value`, or `name` with any value) only if all do. `all`
-    selects everything, without other fields. `!anna` in `owners` leaves out hers. `issuers` are those that renew a
-    certificate, or were the fallback for it, and not one that it has been moved from. `names` are patterns for any of
-    its domains or its name, `serials` are hexadecimal, and `ari` selects what its CA wants renewed early (RFC 9773):
-    all CAs are asked again when the operation starts.
+    A certificate is selected if it matches every filter that is set, and was issued before the operation started. A
+    filter matches if any of its values matches, except `labels`.
 
-    `preview` only reports what would happen. `replace` takes `revoke` for the old certificates, and `same_key` for
-    hosts that may keep their keys although `reason` is `keyCompromise`. `move` needs `to`, the other issuer, and
-    `transfer` the other owner. The `reason` is a code of RFC 5280, by number or name. With `keyCompromise`, `replace`
-    returns as `readers` who can read the new keys, and first revokes the tokens of those in `end_tokens`.
+    - `all`: select all certificates. Can't be combined with other filters.
+    - `issuers`: the issuer that renews the certificate, or that issued it as a fallback CA. An issuer that the
+      certificate was moved away from does not match.
+    - `owners`: owner names. `!anna` excludes the owner `anna`.
+    - `names`: patterns for any of the certificate's domains, or for its `name`.
+    - `serials`: serial numbers in hexadecimal.
+    - `labels`: `name=value`, or `name` for any value. All labels must match.
+    - `ari`: certificates that their CA wants renewed early (RFC 9773). All CAs are queried when the operation starts.
 
-    `replace` can give them keys of a `new_key_type`, except where a host or an ACME client makes the key. With `days`,
-    the work is spread over so many. With a `share`, it is a drill with so many percent of the selection, spread over
-    hosts and owners. Both keep to the times at which renewals are allowed, unless `any_time` is set.
+    Options:
+
+    - `preview`: change nothing, and return an estimate.
+    - `reason`: the revocation reason (RFC 5280), by number or name.
+    - `revoke`: with `replace`, revoke the old certificates.
+    - `same_key`: with `replace`, let hosts keep their keys even if `reason` is `keyCompromise`.
+    - `end_tokens`: with `replace` and `keyCompromise`, the IDs of tokens to revoke first, so that they can't read the
+      new keys.
+    - `new_key_type`: with `replace`, the type of the new keys. Does not apply to keys that a host or an ACME client
+      generates.
+    - `to`: the new issuer for `move`, or the new owner for `transfer`.
+    - `days`: spread the work over this many days.
+    - `share`: run a drill on this percentage of the selection, spread over hosts and owners.
+    - `any_time`: with `days` or `share`, also work outside the times at which renewals are allowed.
     """
 
     all: bool = False  # select everything; otherwise, at least one field up to `issued_before` is required
@@ -167,9 +184,10 @@ class OperationParams:
 
 @attrs.frozen(kw_only=True)
 class LabelParams(OperationParams):
-    """The body of POST `/api/v1/operations/labels`: a selection as for `renew`, and what to `add` and to `remove`.
+    """The body of POST `/api/v1/operations/labels`: the filters of a bulk operation, and the label changes.
 
-    `labels` belongs to the selection, as everywhere. `add` has `name=value`, and `remove` names.
+    `add` lists labels to set, as `name=value`. `remove` lists the names of labels to remove. `labels` is a filter that
+    selects certificates, and changes nothing.
     """
 
     add: tuple[str, ...] = ()

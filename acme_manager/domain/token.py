@@ -36,7 +36,7 @@ SOON, _TEMPORARY = timedelta(days=14), timedelta(days=3)
 
 
 class Scope(enum.StrEnum):
-    """What a token allows."""
+    """A permission of an API token."""
 
     CREATE = "create"
     READ = "read"

@@ -69,7 +69,7 @@ async def test_a_certificate_of_a_ca_takes_the_place_of_the_server_s_own(tmp_pat
 
         await eventually(is_renewed)
         renewed = seen(node, NAME)
-        assert "no copy of the TLS certificate kept" not in node.program.log()
+        assert "TLS certificate could not be written" not in node.program.log()
 
         await node.program.stop()
         await site.bao.stop()

@@ -53,7 +53,7 @@ async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(t
                 proxy.plan(busy(), on=f"{WRITES}|{PURGES}", times=100)
                 unknown = await admin.put(PATH, json=wish)
                 assert (unknown.status_code, unknown.json()["type"]) == (503, "/problems/outcome-unknown")
-                assert "send the request again" in unknown.json()["detail"]
+                assert "repeat the request" in unknown.json()["detail"]
                 proxy.heal()
                 again = await admin.put(PATH, json=wish)
                 assert again.status_code == 200, again.text
@@ -70,7 +70,7 @@ async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(t
                 proxy.plan(busy(), on=f"({WRITES}|{PURGES})new", times=100)
                 unknown = await admin.post(PATH, json={"username": "new", "scope": ["read"]})
                 assert unknown.status_code == 503
-                assert "Nobody has its secret" in unknown.json()["detail"]
+                assert "Its secret was never shown" in unknown.json()["detail"]
                 proxy.heal()
                 await eventually(partial(both_are_undone, running, before))
                 assert await owners(admin) == ["alice", "host"]
@@ -86,7 +86,7 @@ async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(t
 
 
 def undone(running: Node) -> int:
-    return running.program.log().count("write of a token undone")
+    return running.program.log().count("replacing a token was rolled back")
 
 
 async def both_are_undone(running: Node, before: int) -> bool:

@@ -396,7 +396,11 @@ _SHOWN = 10
 
 
 class ChangedMany(msgspec.Struct, frozen=True, kw_only=True):
-    """What has come of it: `left` have yet to be changed, `failed` can't be; `errors` has the first ones, by key."""
+    """The result of a bulk change of labels or owner.
+
+    `left` is the number of certificates that are not processed yet. `failed` is the number of certificates that can't
+    be changed. `errors` has the first error messages, by certificate.
+    """
 
     selected: int
     changed: int

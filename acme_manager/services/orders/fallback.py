@@ -32,7 +32,9 @@ _PATIENCE = 15.0  # seconds to check whether an issuer can be used as a fallback
 _LOOK_UP = 10.0  # seconds to find out more
 _FIT = 7  # TXT records beside ours in a DNS response of 512 bytes, the most that every program takes over UDP
 _FROM_AFAR = "secondary validation"  # the words of Let's Encrypt
-_EVERYWHERE = "the CA asks from several countries, and a firewall may let in only some of them"
+_EVERYWHERE = (
+    "the CA validates from several countries: make sure that no firewall or geo-blocking rejects some of these requests"
+)
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -69,9 +71,16 @@ class Fallback:
                     found = wanted if name == wanted.issuer else await self._for_stand_in(name, wanted, scope.deadline)
             except (AcmeManagerError, trio.TooSlowError) as reason:
                 why = str(reason) or f"the check did not finish within {_PATIENCE:g} s"
-                _log.warning("issuer can't be used as a fallback", key=wanted.id.key, issuer=name, reason=why)
+                _log.warning(
+                    "fallback CA skipped because it can't issue this certificate",
+                    key=wanted.id.key,
+                    issuer=name,
+                    reason=why,
+                )
                 continue
-            _log.info("trying another issuer", key=wanted.id.key, issuer=name, cause=cause.name, error=str(error))
+            _log.info(
+                "order failed; trying a fallback CA", key=wanted.id.key, issuer=name, cause=cause.name, error=str(error)
+            )
             return found
         return None
 
@@ -80,7 +89,10 @@ class Fallback:
 
         Raises IssuanceFailed if that issuer may not issue it, and any error of the check.
         """
-        slow = IssuerUnavailable(f"issuer '{wanted.moved_to}' could not be checked within {_PATIENCE:g} s")
+        slow = IssuerUnavailable(
+            f"issuer '{wanted.moved_to}', to which the certificate was moved, could not be checked within "
+            f"{_PATIENCE:g} s: try again later"
+        )
         with ending_after(_PATIENCE, slow) as scope:
             return await self._for_stand_in(wanted.moved_to, wanted, scope.deadline)
 
@@ -108,7 +120,7 @@ class Fallback:
         )
         for name, one in (await judge_caa(self._lookup, facts, ordered.identifiers, method)).items():
             if one.allowed is False:
-                told = f"issuer '{ordered.issuer}': CAA records keep the CA from issuing {name}"
+                told = f"issuer '{ordered.issuer}': CAA records do not allow this CA to issue for {name}"
                 return f"{told}: {one.why}; {one.remedy}"
         return ""
 
@@ -125,7 +137,7 @@ class Fallback:
                 found = await self._lookup.records(name, TXT)
                 if len(found.data) > _FIT:
                     told = f"{found.name} has {len(found.data)} other TXT records"
-                    return f"{told}: delete those that are old, since CAs may not read so many"
+                    return f"{told}: delete the stale records, because the CA may not read that many"
         return ""
 
     async def _for_stand_in(self, name: str, wanted: Certificate, until: float) -> Certificate:
@@ -138,7 +150,7 @@ class Fallback:
         chosen, method = name == wanted.moved_to, self.base.issuers.solver_for(found).type
         for one, verdict in (await judge_caa(self._lookup, facts, found.identifiers, method)).items():
             if not (chosen if verdict.allowed is None else verdict.allowed):
-                raise IssuanceFailed(f"CAA records may not allow it: {one}: {verdict.why}")
+                raise IssuanceFailed(f"CAA records may not allow this CA to issue for {one}: {verdict.why}")
         return found
 
 

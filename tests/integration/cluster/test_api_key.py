@@ -50,7 +50,7 @@ async def names_a_caller(node: Node, key: str) -> bool:
     async with node.anonymous(**{"X-API-Key": key, "Accept": "application/json"}) as client:
         warned = (await client.get("/ui/cluster")).json()["warned"].values()
     texts = [{one["text"] for one in lines} for lines in warned]
-    return len(texts) > 1 and all("127.0.0.1 uses an API key that was replaced" in one for one in texts)
+    return len(texts) > 1 and all("127.0.0.1 still uses an admin API key that was rotated" in one for one in texts)
 
 
 async def first_answer(node: Node, key: str) -> int:

@@ -217,7 +217,7 @@ async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
             return "takes over in" in (await client.get("/ready")).json()["parts"]["ring"]
 
         await eventually(tells_when_it_takes_over)
-    assert "session key not read" not in last.program.log()  # storage has been there all the time
+    assert "the session key could not be read" not in last.program.log()  # storage has been there all the time
     await cluster.start(gone[0])
     await until_written(last)
 

@@ -172,7 +172,7 @@ async def test_certificate_without_a_requested_name_is_revoked_and_the_old_one_s
             await set_policy(site.bao, "pki", POLICY.replace("+/revoke", "other/revoke"))
             with capture_logs() as logs, pytest.raises(CertificateRejected):
                 await world.certificates.renew(SHOP_ID, "due")
-            assert "certificate not revoked yet" in [line["event"] for line in logs]
+            assert any(line["event"].startswith("certificate not revoked yet") for line in logs)
             await set_policy(site.bao, "pki", POLICY)
             unrevoked = world.removal.revocations.unrevoked
             await unrevoked.load()

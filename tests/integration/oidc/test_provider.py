@@ -119,9 +119,9 @@ async def test_somebody_logs_in_at_openbao(tmp_path: Path) -> None:
 
         stranger = OpenIdProvider(attrs.evolve(config, client_secret="wrong"), {}, SystemClock())
         answer = await authorize(bao, known["token"], await link(stranger, other))
-        with pytest.raises(LoginFailed, match=r"rejects ui\.oidc\.client_id with ui\.oidc\.client_secret"):
+        with pytest.raises(LoginFailed, match=r"check ui\.oidc\.client_id and ui\.oidc\.client_secret"):
             await identify(stranger, other, answer)
 
         elsewhere = OpenIdProvider(attrs.evolve(config, issuer_url=f"{issuer}/"), {}, SystemClock())
-        with pytest.raises(ProviderUnavailable, match=r"make that and ui\.oidc\.issuer_url the same"):
+        with pytest.raises(ProviderUnavailable, match=r"set ui\.oidc\.issuer_url to exactly that URL"):
             await link(elsewhere, other)

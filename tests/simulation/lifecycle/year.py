@@ -281,7 +281,7 @@ class _Year:
 
 
 _REASONS = (
-    ("earlier process", "resumed"),
+    ("resumed after a restart", "resumed"),
     ("failed", "retry"),
     ("could not be attempted", "retry"),
     ("no later than", "last moment"),

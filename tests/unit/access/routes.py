@@ -118,6 +118,11 @@ HOST_API = (
     Route("POST /api/v1/certificate/report", LOGIN_TOKENS, json={"host": "new-host", "certificates": []}),
     Route("GET /api/v1/certificate/reports", READING_TOKENS, query=CERTIFICATE, given=scene.given_loaded_reports),
     Route(
+        "POST /api/v1/discovery",
+        ALL_TOKENS,
+        json={"by": "scanner", "found": [{"certificate": FOREIGN_PEM, "place": "found.example:443"}]},
+    ),
+    Route(
         "POST /api/v1/findings",
         ALL_TOKENS,
         json={"by": "scanner", "found": [{"certificate": FOREIGN_PEM, "place": "found.example:443"}]},

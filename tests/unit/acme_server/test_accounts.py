@@ -133,7 +133,7 @@ async def test_whoever_registers_again_with_the_key_of_another_owner_is_told() -
         place = client.account
         answer, problem = await client.register(await house.eab(await house.token(username="bob")))
         assert (answer.status_code, kind(problem)) == (403, "unauthorized")
-        assert "another owner's" in problem["detail"]
+        assert "belong to a different owner" in problem["detail"]
         again, _ = await client.register(await house.eab(await house.token()))
         assert (again.status_code, client.account) == (200, place)
 
@@ -145,7 +145,7 @@ async def test_after_a_key_change_only_the_new_key_works() -> None:
         assert answer.status_code == 200
         assert (await client.order("www.example.com"))[0].status_code == 400
         _, problem = await attrs.evolve(client).register(await house.eab(await house.token()))
-        assert "forget its account" in problem["detail"]
+        assert "delete the ACME client's saved account" in problem["detail"]
         client.key = new
         assert (await client.order("www.example.com"))[0].status_code == 201
         again, _ = await client.post("new-account", {"onlyReturnExisting": True}, kid="")

@@ -186,7 +186,7 @@ async def test_an_address_is_a_name_where_the_issuer_can_prove_it() -> None:
     async with open_house() as house:
         client, services = await house.registered(domains=("192.0.2.*",)), house.world.services
         answer, problem = await client.order("192.0.2.1")
-        assert (answer.status_code, "can't prove these names" in problem["detail"]) == (403, True)
+        assert (answer.status_code, "not configured to validate these names" in problem["detail"]) == (403, True)
         services.issuers.replace({"test": ConfiguredIssuer(services.settings.issuers["test"], house.world.ca)})
         order, chain = await client.certificate("192.0.2.1")
         assert names_in(chain) == {"192.0.2.1"}

@@ -93,7 +93,7 @@ async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(mo
             patch.setattr(type(house.world.cluster), "format", lambda _: formats.ANY_CSR - 1)
             answer, problem = await client.post(order["finalize"], {"csr": csr})
             assert (answer.status_code, kind(problem)) == (400, "badCSR")
-            assert "before their upgrade" in problem["detail"]
+            assert "nodes of an older release" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr})
         assert order["status"] == "valid"
 
@@ -222,7 +222,7 @@ async def test_a_token_that_may_only_read_orders_nothing() -> None:
         answer, problem = await client.order("www.example.com")
         assert (answer.status_code, problem["detail"].partition(" (")[0]) == (
             403,
-            "the token behind this account lacks the scope 'create'",
+            "the token of this ACME account lacks the scope 'create': ask an administrator to add the scope",
         )
 
 
@@ -242,7 +242,7 @@ async def test_an_acme_key_needs_a_token_with_names_and_ends_with_its_secret() -
         await house.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})
         answer, problem = await house.client().register(eab)
         assert (answer.status_code, kind(problem)) == (403, "unauthorized")
-        assert "get another one" in problem["detail"]
+        assert "get new EAB credentials" in problem["detail"]
 
 
 async def test_a_holder_reads_the_key_of_its_own_token_only() -> None:
@@ -376,7 +376,7 @@ async def test_an_address_as_common_name_is_refused_before_the_ca_does_so(ca: st
     csr = base64.b64encode(pem).decode()
     async with open_house() as house:
         house.world.ca.said = IssuerFacts(caa_identities=(ca,))
-        with pytest.raises(AcmeProblem, match="no IP address as the common name") if refused else nullcontext():
+        with pytest.raises(AcmeProblem, match="an IP address as the common name") if refused else nullcontext():
             await house.acme.ordering.check_csr("test", parse_csr(csr))
         found = await preflight(house.world).check(ALICE, wish(domain="192.0.2.1", csr=csr))
         assert any(one.ok is False and "common name" in one.detail for one in found if one.check == "key") is refused
@@ -403,7 +403,7 @@ async def test_our_own_limit_is_told_before_the_order_unless_the_answer_was_miss
         await house.world.services.fetches.look()
         answer, problem = await client.order("www.example.com")
         assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "3600")
-        assert "this server's own limit" in problem["detail"]
+        assert "this server's own order limit" in problem["detail"]
 
 
 async def test_a_limit_that_is_soon_free_again_only_takes_time(autojump_clock: object) -> None:
@@ -474,7 +474,7 @@ async def test_the_key_of_an_account_is_none_for_a_certificate() -> None:
             csr = csr_for("www.example.com", key=key)
             answer, problem = await clients[0].post(order["finalize"], {"csr": csr})
             assert (answer.status_code, kind(problem)) == (400, "badCSR")
-            assert "the key of an account" in problem["detail"]
+            assert "the key of an ACME account" in problem["detail"]
 
 
 async def test_a_key_that_others_know_gets_no_certificate_whichever_version_had_it() -> None:

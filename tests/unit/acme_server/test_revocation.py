@@ -258,7 +258,7 @@ async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_o
         told = {name: entry[name] for name in ("action", "actor", "owner", "object")}
         assert told == {
             "action": "certificate.revoke",
-            "actor": "whoever has the certificate's key",
+            "actor": "holder of the certificate's private key",
             "owner": "alice",
             "object": "alice/" + (one.get("name") or f"test/{WWW}"),
         }
@@ -278,7 +278,7 @@ async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_o
             await client.certificate(WWW)
         elif case.made == "host":
             refused = await house.http.post("/api/v1/certificate/renew", json=wanted, headers=headers)
-            assert (refused.status_code, "create a new key on its host" in await refused.get_data(as_text=True)) == (
+            assert (refused.status_code, "create a new key on the host" in await refused.get_data(as_text=True)) == (
                 400,
                 True,
             )

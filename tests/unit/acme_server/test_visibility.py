@@ -162,6 +162,6 @@ async def test_people_can_label_such_a_certificate_but_only_its_client_gets_anot
             before.acme_account,
             before.acme_client,
         )
-        with pytest.raises(InvalidRequest, match="have that client"):
+        with pytest.raises(InvalidRequest, match="managed by an ACME client"):
             await world.certificates.update(token, CertificateParams(**same, days=30))
         assert len(world.ca.placed) == 1

@@ -23,6 +23,7 @@ CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {
     "check.check_certificate",
     "reports.take_report",
+    "discovery.submit_discovered_certificates",
     "findings.take_findings",
     "acme.order",
     "acme.orders_of_account",
@@ -155,7 +156,7 @@ async def test_entries_say_who_by_purpose_and_what_has_changed() -> None:
         limited = {"id": made["id"], "username": "alice", "scope": ["read"], "domains": ["*.example"]}
         _, secret = split_bearer(made["token"])
         pasted = await api.client.put("/api/v1/token", json=limited | {"purpose": f"Carl {secret}"}, headers=ADMIN)
-        assert "it has a key, a token or a code" in (await pasted.get_json())["detail"]
+        assert "contains an API key, a token or an enrollment code" in (await pasted.get_json())["detail"]
         await api.client.put("/api/v1/token", json=limited | {"purpose": "Carl"}, headers=ADMIN)
         await api.client.delete(f"/api/v1/token/{made['id']}", headers=ADMIN)
         found = [(one["action"], one["purpose"], one.get("detail", "")) for one in reversed(await entries(api))]
@@ -286,7 +287,7 @@ async def test_a_request_is_answered_even_when_it_can_not_be_noted(monkeypatch: 
         with structlog.testing.capture_logs() as logged:
             made = await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         assert made.status_code == 201
-        assert any("not recorded in the audit log" in line["event"] for line in logged)
+        assert any("not be recorded in the audit log" in line["event"] for line in logged)
 
 
 async def test_where_nobody_leads_a_refused_write_is_no_entry() -> None:

@@ -44,7 +44,7 @@ async def test_an_api_key_may_be_any_text_and_damaged_if_that_is_clear(hashed: s
 async def test_a_credential_in_the_wrong_place_is_told_where_it_belongs() -> None:
     async with open_api() as api:
         answer = await api.client.get("/api/v1/certificate/metadata", headers=ADMIN)
-        assert (answer.status_code, "needs a token, not the API key" in (await answer.get_json())["detail"]) == (
+        assert (answer.status_code, "needs an API token" in (await answer.get_json())["detail"]) == (
             401,
             True,
         )

@@ -107,5 +107,5 @@ async def test_where_all_connections_are_in_use_tokens_have_to_come_again_and_he
                 spare = [await server.connect() for _ in range(SMALL.spare)]
                 for _ in range(2):
                     assert await closed_by_server(await server.connect()) == b""
-            assert [line["event"] for line in lines] == ["connections refused: there are too many"]
+            assert ["reached its connection limit" in line["event"] for line in lines] == [True]
             assert len({*silent, *spare}) == SMALL.connections - 8 + SMALL.spare

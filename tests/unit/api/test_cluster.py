@@ -121,8 +121,8 @@ async def test_a_dead_member_is_given_up() -> None:
         ({"forget": "node-3"}, {}, 401, "X-API-Key Header is missing or empty"),
         ({"forget": "node-3"}, {"X-API-Key": "wrong"}, 401, "API Key not valid"),
         ({"forget": "node-2"}, ADMIN, 409, "'node-2' is alive"),
-        ({"forget": ""}, ADMIN, 400, "the form field 'forget' must be the id of a member"),
-        ({}, ADMIN, 400, "the form field 'forget' must be the id of a member"),
+        ({"forget": ""}, ADMIN, 400, "the form field 'forget' must be the ID of the node"),
+        ({}, ADMIN, 400, "the form field 'forget' must be the ID of the node"),
     ],
 )
 async def test_a_member_is_not_given_up_lightly(

@@ -264,7 +264,7 @@ async def test_an_older_leader_gets_no_token_with_a_purpose_which_it_would_ignor
         monkeypatch.setattr(server.api.world.cluster, "format", lambda: formats.PURPOSES - 1)
         for change in (client.post, client.put):
             answer = await change("/api/v1/token", json={**token, "purpose": "Anna, laptop"}, headers=ADMIN)
-            assert (answer.status_code, "every node runs" in answer.json()["detail"]) == (409, True)
+            assert (answer.status_code, "upgrade all nodes" in answer.json()["detail"]) == (409, True)
             assert not recorder.bodies
         assert (await client.post("/api/v1/token", json=token, headers=ADMIN)).status_code == 200
 
@@ -403,7 +403,7 @@ async def test_a_leader_that_took_the_request_and_closed_leaves_the_outcome_open
         async with follower(Follower(f"http://127.0.0.1:{port}")) as client:
             answer = await client.post("/api/v1/certificate", json=BODY)
         assert (answer.status_code, answer.json()["type"]) == (503, "/problems/outcome-unknown")
-        assert "send it again" in answer.json()["detail"]
+        assert "send the request again" in answer.json()["detail"]
         assert asked == 1
         nursery.cancel_scope.cancel()
 
@@ -511,7 +511,7 @@ async def test_a_copy_that_lags_behind_delays_an_answer_for_a_while_only() -> No
         with structlog.testing.capture_logs() as lines:
             answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
         assert answer.status_code == 201
-        assert [line["stamp"] for line in lines if line["event"] == "copy is behind the leader, responding anyway"] == [
+        assert [line["stamp"] for line in lines if "leader's latest write" in line["event"]] == [
             nodes.leader.api.world.cluster.stamp()
         ]
 
@@ -534,8 +534,8 @@ async def test_the_log_says_who_served_it_and_no_secret() -> None:
     ("error", "kind", "words"),
     [
         (httpx.ConnectError("refused"), NotLeader, "can't be reached: refused"),
-        (httpx.ConnectTimeout(""), NotLeader, "can't be reached: it does not respond in time"),
-        (httpx.PoolTimeout(""), NotLeader, "can't be reached: too many writes to it are in progress"),
+        (httpx.ConnectTimeout(""), NotLeader, "can't be reached: the connection attempt timed out"),
+        (httpx.PoolTimeout(""), NotLeader, "can't be reached: too many forwarded requests are already in progress"),
         (httpx.WriteTimeout(""), OutcomeUnknown, r"did not respond \(WriteTimeout\)"),
         (httpx.ReadError(""), OutcomeUnknown, r"did not respond \(the connection was lost\)"),
         (httpx.RemoteProtocolError("left"), OutcomeUnknown, r"did not respond \(left\)"),
@@ -618,5 +618,5 @@ async def test_where_tls_is_on_nothing_is_passed_on_without_it(flags: Flags) -> 
         ):
             answer = await client.post("/api/v1/certificate", json=BODY)
         assert answer.status_code == 503
-        assert "without TLS, where no token may be sent" in answer.json()["detail"]
+        assert "without TLS: enable TLS on the leader" in answer.json()["detail"]
     assert recorder.scopes == []

@@ -105,8 +105,11 @@ async def test_a_host_keeps_the_token_that_it_has_if_that_can_not_have_the_certi
         await api.world.certificates.request(ALICE, wish())
         code = await code_for(api)
         for headers, why in (
-            (api.token(username="bob"), "an agent has one owner"),
-            (api.token(domains=("shop.example.com",), limits_reading=True), "write it to /etc/acme-manager/token"),
+            (api.token(username="bob"), "an agent can have only one owner"),
+            (
+                api.token(domains=("shop.example.com",), limits_reading=True),
+                "write the token to /etc/acme-manager/token",
+            ),
         ):
             answer = await api.client.post(HOST, json={"code": code, "host": "web-1"}, headers=headers)
             assert answer.status_code == 409
@@ -127,7 +130,7 @@ async def test_what_a_code_was_for_may_be_gone_and_a_key_on_its_host_needs_none(
         assert found.key in problem["detail"]
         await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
         own = api.services.certificates.find(found.id, EVERYTHING)
-        with pytest.raises(InvalidRequest, match="private key is on its host"):
+        with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
             await api.services.host_codes.make(own)
 
 

@@ -139,7 +139,7 @@ async def test_a_node_that_does_not_lead_keeps_no_report() -> None:
 
 
 def test_no_new_certificate_gets_the_name_of_the_route() -> None:
-    with pytest.raises(InvalidRequest, match="is reserved for a route"):
+    with pytest.raises(InvalidRequest, match="is reserved for an API route"):
         check_name("reports")
 
 

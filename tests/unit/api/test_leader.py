@@ -124,7 +124,7 @@ async def test_a_node_that_is_refused_as_a_client_says_why(flags: Flags, tmp_pat
     async with serving(Recorder().app, tls=tls) as leader:
         wrong = await looked(Telling(leader.url, tls.certificate), tls)
     assert wrong is not None
-    assert "does not accept this node's TLS certificate as that of a client (self-signed certificate)" in wrong
+    assert "does not accept this node's TLS certificate as a client certificate (self-signed certificate)" in wrong
 
 
 async def test_only_a_leader_that_does_its_work_is_fine() -> None:
@@ -133,7 +133,7 @@ async def test_only_a_leader_that_does_its_work_is_fine() -> None:
 
     tls = Tls(Flags())
     async with serving(Recorder(fail).app) as leader:
-        assert "responds with status 502" in (await looked(Follower(leader.url), tls) or "")
+        assert "returned status 502" in (await looked(Follower(leader.url), tls) or "")
     assert "can't be reached" in (await looked(Follower(leader.url), tls) or "")
 
 

@@ -131,7 +131,7 @@ async def test_a_client_with_tls_is_not_answered_in_http_where_there_is_none() -
                 client = trio.SSLStream(stream, ssl.create_default_context(), server_hostname="localhost")
                 with pytest.raises(trio.BrokenResourceError):
                     await client.do_handshake()
-        told = [line for line in lines if "speaks TLS" in line["event"]]
+        told = [line for line in lines if "TLS connection refused" in line["event"]]
         assert [line["client"] for line in told] == ["127.0.0.1"]
 
 

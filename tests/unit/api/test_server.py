@@ -574,5 +574,5 @@ async def test_too_many_connections_are_one_line_a_minute(
         await tried.wait()
         assert (await client.get("/health")).is_success
     (line,) = (one.getMessage() for one in caplog.records if one.name == "trio.serve_listeners")
-    assert line.startswith("new connections have to wait: ")
+    assert line.startswith("new connections can't be accepted and have to wait; ")
     assert line.endswith("Too many open files")

@@ -20,7 +20,7 @@ async def test_administrators_see_the_plugins_and_how_they_did_and_no_value_of_a
         assert answer.status_code == 500
         problem = await answer.get_json()
         assert problem["type"] == "/problems/order-refused"
-        assert "plugin 'refusing' rejected it with exit code 3" in problem["detail"]
+        assert "hook 'refusing' rejected the order with exit code 3" in problem["detail"]
         assert "planted" not in str(problem)
 
         answer = await api.client.get(PATH, headers=ADMIN)

@@ -62,7 +62,7 @@ def test_a_limit_under_a_wrong_name_is_refused(key: str, meant: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         decode(json.dumps({"username": "a", key: "x"}).encode(), TokenParams)
     assert caught.value.where == key
-    assert str(caught.value).startswith(f"'{key}' is not known")
+    assert str(caught.value).startswith(f"unknown field '{key}'")
     assert str(caught.value).endswith(f"did you mean '{meant}'?")
 
 

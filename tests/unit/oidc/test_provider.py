@@ -236,7 +236,7 @@ async def test_a_new_key_is_noticed_where_keys_have_no_names(bench: Bench) -> No
 
 async def test_a_key_that_is_not_published_is_looked_for_once(bench: Bench) -> None:
     bench.fake.published = [ECKey.generate_key("P-256", {"kid": "other"})]
-    with pytest.raises(LoginFailed, match="signed with a key that the provider does not publish"):
+    with pytest.raises(LoginFailed, match="signed with a key that the identity provider does not publish"):
         await bench.log_in()
     assert len(bench.fake.asked("keys")) == 2
 
@@ -264,7 +264,7 @@ def _hs256() -> FakeProvider:
     [
         (
             FakeProvider(claims={"iss": f"{ISSUER}/"}),
-            "by 'https://login.example/realm/', not by ui.oidc.issuer_url",
+            "by 'https://login.example/realm/', which differs from ui.oidc.issuer_url",
         ),
         (FakeProvider(claims={"iss": None}), "by None"),
         (FakeProvider(claims={"aud": "other"}), "is for a different application"),
@@ -275,30 +275,33 @@ def _hs256() -> FakeProvider:
         (FakeProvider(claims={"nonce": "another"}), "belongs to a different login"),
         (FakeProvider(claims={"nonce": None}), "belongs to a different login"),
         (FakeProvider(claims={"nonce": ["a", "list"]}), "belongs to a different login"),
-        (FakeProvider(claims={"exp": NOW.timestamp() - 61}), "expired 61 s ago: compare the clocks"),
-        (FakeProvider(claims={"exp": None}), "no usable time in 'exp'"),
-        (FakeProvider(claims={"exp": True}), "no usable time in 'exp'"),
-        (FakeProvider(claims={"exp": 1e300}), "no usable time in 'exp'"),
-        (FakeProvider(claims={"exp": float("nan")}), "no usable time in 'exp'"),
+        (FakeProvider(claims={"exp": NOW.timestamp() - 61}), "expired 61 s ago: synchronize the clocks"),
+        (FakeProvider(claims={"exp": None}), "no valid time in the claim 'exp'"),
+        (FakeProvider(claims={"exp": True}), "no valid time in the claim 'exp'"),
+        (FakeProvider(claims={"exp": 1e300}), "no valid time in the claim 'exp'"),
+        (FakeProvider(claims={"exp": float("nan")}), "no valid time in the claim 'exp'"),
         (FakeProvider(claims={"iat": NOW.timestamp() + 61}), r"61 s in the future \('iat'\)"),
-        (FakeProvider(claims={"iat": None}), "no usable time in 'iat'"),
+        (FakeProvider(claims={"iat": None}), "no valid time in the claim 'iat'"),
         (FakeProvider(claims={"nbf": NOW.timestamp() + 61}), r"61 s in the future \('nbf'\)"),
-        (FakeProvider(claims={"sub": None}), "does not identify a person"),
-        (FakeProvider(claims={"sub": 5}), "does not identify a person"),
+        (FakeProvider(claims={"sub": None}), "does not identify a user"),
+        (FakeProvider(claims={"sub": 5}), "does not identify a user"),
         (FakeProvider(claims={"preferred_username": None}), "no name in 'preferred_username'"),
         (FakeProvider(claims={"preferred_username": ""}), "no name in 'preferred_username'"),
-        (FakeProvider(claims={"groups": {"a": 1}}), "not a list of names; set ui.oidc.groups_claim to a claim that is"),
-        (FakeProvider(claims={"groups": [1]}), "not a list of names"),
+        (FakeProvider(claims={"groups": {"a": 1}}), "not a list of group names: set ui.oidc.groups_claim"),
+        (FakeProvider(claims={"groups": [1]}), "not a list of group names"),
         (
             FakeProvider(claims={"groups": None, "_claim_names": {"groups": "src1"}}, userinfo={"sub": "alice-1"}),
             "too many",
         ),
-        (FakeProvider(claims={"groups": None}, userinfo={"sub": "bob-2"}), "is about a different person"),
-        (FakeProvider(claims={"groups": None}, answers={"userinfo": httpx.Response(401)}), "userinfo: status 401"),
+        (FakeProvider(claims={"groups": None}, userinfo={"sub": "bob-2"}), "is about a different user"),
+        (
+            FakeProvider(claims={"groups": None}, answers={"userinfo": httpx.Response(401)}),
+            "userinfo endpoint returned status 401",
+        ),
         (FakeProvider(claims={"padding": "x" * 140_000}), "is too large"),
         (FakeProvider(key=ECKey.generate_key("P-256", {"kid": "first"}), published=[P256]), "its signature is invalid"),
         (FakeProvider(header={"crit": ["b64"], "b64": False}), "is not valid"),
-        (_hs256(), "not signed with any of ES256, ES384, ES512, Ed25519, EdDSA, PS256"),
+        (_hs256(), "use one of ES256, ES384, ES512, Ed25519, EdDSA, PS256"),
     ],
     ids=lambda value: re.sub(r"\W+", "-", value)[:40] if isinstance(value, str) else "",
 )
@@ -314,13 +317,13 @@ async def test_an_unsigned_token_is_refused(bench: Bench) -> None:
     none = "eyJhbGciOiJub25lIiwia2lkIjoiZmlyc3QifQ"  # {"alg":"none","kid":"first"}
     for token in (f"{none}.{payload}.", f"{head}.{payload}.", f"{head}.{payload}", "no token", "", "[[[[.[[[[.[[["):
         bench.fake.answers["token"] = httpx.Response(200, json={"id_token": token})
-        with pytest.raises(LoginFailed, match=r"not signed with any of|is not valid"):
+        with pytest.raises(LoginFailed, match=r"not signed with a supported algorithm|is not valid"):
             await bench.log_in()
 
 
 async def test_an_encrypted_token_is_called_that(bench: Bench) -> None:
     bench.fake.answers["token"] = httpx.Response(200, json={"id_token": "e30.a2V5.aXY.dGV4dA.dGFn"})
-    with pytest.raises(LoginFailed, match="is encrypted: configure the provider to only sign it"):
+    with pytest.raises(LoginFailed, match="is encrypted, which is not supported: configure"):
         await bench.log_in()
 
 
@@ -330,7 +333,7 @@ async def test_a_key_that_is_too_short_or_not_for_signatures_counts_for_nothing(
     long = RSAKey.generate_key(2048, {"kid": "first"})
     for_encryption = RSAKey.import_key(long.as_dict(private=True) | {"use": "enc"})
     for key, published in ((short, short), (long, for_encryption)):
-        with pytest.raises(LoginFailed, match="a key that the provider does not publish"):
+        with pytest.raises(LoginFailed, match="a key that the identity provider does not publish"):
             await Bench(FakeProvider(key=key, alg="RS256", published=[published])).log_in()
 
 
@@ -365,7 +368,7 @@ async def test_a_code_is_good_for_who_has_asked_for_it_only(bench: Bench) -> Non
 
 async def test_a_wrong_secret_is_told_as_that() -> None:
     bench = Bench(config=attrs.evolve(CONFIG, client_secret="wrong"))
-    with pytest.raises(LoginFailed, match=r"rejects ui\.oidc\.client_id with ui\.oidc\.client_secret"):
+    with pytest.raises(LoginFailed, match=r"check ui\.oidc\.client_id and ui\.oidc\.client_secret"):
         await bench.log_in()
 
 
@@ -390,13 +393,13 @@ async def test_a_refusal_is_told_in_one_line(bench: Bench, answer: httpx.Respons
     ("answer", "message"),
     [
         (httpx.ConnectError("Connection refused"), "can't be reached: Connection refused"),
-        (httpx.ReadTimeout(""), "does not respond within 10 s"),
-        (httpx.Response(500), "responds with status 500"),
-        (httpx.Response(302, headers={"location": "https://elsewhere.example"}), "responds with status 302"),
-        (httpx.Response(200, text="<html>"), "does not respond with a JSON object"),
-        (httpx.Response(200, text="[" * 100_000), "does not respond with a JSON object"),
-        (httpx.Response(200, json=["a list"]), "does not respond with a JSON object"),
-        (httpx.Response(200, text="x" * 300_000), "responds with more than 262144 bytes"),
+        (httpx.ReadTimeout(""), "did not respond within 10 s"),
+        (httpx.Response(500), "responded with status 500"),
+        (httpx.Response(302, headers={"location": "https://elsewhere.example"}), "responded with status 302"),
+        (httpx.Response(200, text="<html>"), "did not respond with a JSON object"),
+        (httpx.Response(200, text="[" * 100_000), "did not respond with a JSON object"),
+        (httpx.Response(200, json=["a list"]), "did not respond with a JSON object"),
+        (httpx.Response(200, text="x" * 300_000), "responded with more than 262144 bytes"),
     ],
 )
 async def test_a_provider_that_is_not_there_is_named(
@@ -412,7 +415,7 @@ async def test_a_provider_that_is_not_there_is_named(
 
 async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autojump_clock: MockClock) -> None:
     bench.fake.delay = 3600
-    with pytest.raises(ProviderUnavailable, match="does not respond within 10 s"):
+    with pytest.raises(ProviderUnavailable, match="did not respond within 10 s"):
         await bench.link()
 
 
@@ -421,10 +424,10 @@ async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autoj
     [
         (
             {"issuer": f"{ISSUER}/"},
-            "its issuer is 'https://login.example/realm/'; make that and ui.oidc.issuer_url the same",
+            "names the issuer 'https://login.example/realm/'; set ui.oidc.issuer_url to exactly that URL",
         ),
         ({"issuer": None}, "its issuer is None"),
-        ({"issuer": "https://login.example/{tenantid}/v2.0"}, "set ui.oidc.issuer_url to that with your tenant's ID"),
+        ({"issuer": "https://login.example/{tenantid}/v2.0"}, "set ui.oidc.issuer_url to that URL with your tenant ID"),
         ({"token_endpoint": None}, "'token_endpoint' in its discovery document is not an https URL"),
         ({"token_endpoint": "http://login.example/token"}, "'token_endpoint'"),
         ({"jwks_uri": "http://127.0.0.1/keys"}, "'jwks_uri'"),
@@ -432,7 +435,7 @@ async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autoj
         ({"userinfo_endpoint": ["https://login.example/"]}, "'userinfo_endpoint'"),
         ({"end_session_endpoint": "javascript:alert(1)"}, "'end_session_endpoint'"),
         ({"authorization_endpoint": "https://[broken/"}, "'authorization_endpoint'"),
-        ({"code_challenge_methods_supported": ["plain"]}, "offers PKCE, but not with S256"),
+        ({"code_challenge_methods_supported": ["plain"]}, "does not offer the PKCE method S256"),
         ({"id_token_signing_alg_values_supported": ["HS256", "none"]}, "signs ID tokens with HS256, none only"),
     ],
 )
@@ -445,7 +448,7 @@ async def test_a_provider_that_says_something_unusable_of_itself_is_not_used(
 
 async def test_a_provider_of_another_address_is_told_that_way(bench: Bench) -> None:
     bench.fake.answers["openid-configuration"] = httpx.Response(404, text="not here")
-    with pytest.raises(ProviderUnavailable, match=r"returns status 404 for GET .*; is ui\.oidc\.issuer_url right\?"):
+    with pytest.raises(ProviderUnavailable, match=r"returned status 404 for GET .*: check ui\.oidc\.issuer_url"):
         await bench.link()
 
 
@@ -462,7 +465,7 @@ async def test_a_proxy_that_refuses_the_way_to_a_provider_is_quoted(bench: Bench
 async def test_userinfo_that_is_a_token_is_called_that() -> None:
     signed = httpx.Response(200, text="eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJhIn0.c2ln")
     bench = Bench(FakeProvider(claims={"groups": None}, answers={"userinfo": signed}))
-    with pytest.raises(ProviderUnavailable, match="signed or encrypted token; let it send userinfo as plain JSON"):
+    with pytest.raises(ProviderUnavailable, match="signed or encrypted token: configure the provider to send userinfo"):
         await bench.log_in()
 
 
@@ -491,5 +494,5 @@ async def test_a_provider_that_is_not_trusted_may_be_behind_a_proxy() -> None:
     untrusted.verify_code, untrusted.verify_message = 20, "unable to get local issuer certificate"
     error.__cause__ = untrusted
     bench = Bench(FakeProvider(answers={"openid-configuration": error}))
-    with pytest.raises(ProviderUnavailable, match=r"set ui\.oidc\.ca_file to a file with its issuer's certificate$"):
+    with pytest.raises(ProviderUnavailable, match=r"set ui\.oidc\.ca_file to a file with that CA's root certificate$"):
         await bench.log_in()

@@ -53,7 +53,7 @@ async def test_an_administrator_gets_the_key_of_a_token_and_finished_lines_with_
         assert "KID" not in page.text.replace("EAB_KID", "")
         refused = await admin.submit(form, id=unlimited.id)
         assert refused.status == 400
-        assert "limited to some names" in refused.text
+        assert "a list of allowed names" in refused.text
 
 
 async def test_others_get_that_of_their_own_token_only() -> None:
@@ -76,7 +76,7 @@ async def test_without_an_acme_server_there_is_no_key() -> None:
         mine = api.token(domains=("*.shop.example",))
         answer = await api.client.post("/api/v1/token/self/acme-key", headers=mine)
         assert answer.status_code == 404
-        assert "the ACME server is off" in await answer.get_data(as_text=True)
+        assert "the ACME server is disabled" in await answer.get_data(as_text=True)
         browser = await owner(api, domains=("*.shop.example",))
         assert not (await browser.get("certificates")).has_form("acme-key")
 

@@ -84,7 +84,7 @@ async def test_certificate_is_issued_once_it_is_approved():
 @pytest.mark.parametrize(
     ("changed_team", "error"),
     [
-        (Team(groups=("others",)), "the access of the requester 'alice' has ended"),
+        (Team(groups=("others",)), "the permissions of the requester 'alice' were removed"),
         (Team(groups=(GROUP,), names=("*.shop.example",)), f"'shop' may not have {NAME}"),
     ],
 )

@@ -93,7 +93,7 @@ async def test_a_certificate_is_requested_for_exactly_the_owner_that_was_chosen(
         assert f"owner={EVE}&" in typed.goes_to
         twin = await admin.submit(form, domain="new.example.com", owner="Eve")
         assert (twin.status, list(twin.wrong())) == (400, ["owner"])
-        assert "for the existing owner 'eve'" in twin.wrong()["owner"]
+        assert "similar to the existing owner 'eve'" in twin.wrong()["owner"]
 
 
 async def test_a_token_stays_with_its_owner_when_it_is_replaced_or_revoked() -> None:
@@ -137,8 +137,8 @@ async def test_a_new_lookalike_is_refused_and_a_wrong_name_can_be_corrected() ->
         wrong, _ = await api.services.tokens.create(token_wish(username="eve "))
         answer = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
         assert answer.status_code == 400
-        assert "for the existing owner 'eve '" in (await answer.get_json())["detail"]
-        with pytest.raises(InvalidRequest, match="'acme-server': use a different one"):
+        assert "similar to the existing owner 'eve '" in (await answer.get_json())["detail"]
+        with pytest.raises(InvalidRequest, match="'acme-server': choose a different name"):
             await api.services.tokens.create(token_wish(username="ACME-Server"))
         await api.services.tokens.create(token_wish(username="eve "))
         replaced, _ = await api.services.tokens.create(token_wish(username="bob "))

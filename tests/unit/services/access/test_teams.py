@@ -47,7 +47,7 @@ async def test_the_number_of_certificates_and_of_orders_a_week_is_limited_but_re
         await world.services.teams.put("alice", SHOP)
         for name in ("a", "b"):
             await world.certificates.request(ALICE, wish(domain=f"{name}.shop.example"))
-        with pytest.raises(NameNotAllowed, match="has 2 certificates, and may not have more"):
+        with pytest.raises(NameNotAllowed, match="has 2 certificates, and its certificate quota is"):
             await world.certificates.request(ALICE, wish(domain="c.shop.example"))
         await world.certificates.update(ALICE, wish(domain="a.shop.example", san="c.shop.example"))
         assert world.rate_limits.this_week("alice") == 3

@@ -106,12 +106,12 @@ async def test_an_administrator_lets_an_existing_token_be_renewed_ends_that_and_
         clock.at += 80 * DAY
         assert await world.tokens.renew(second) == (after, second)
         clock.at += 11 * DAY
-        with pytest.raises(Conflict, match="replace it, and give its holder the new one"):
+        with pytest.raises(Conflict, match="replace the token with a new 'duration'"):
             await world.tokens.allow_renewal(token.id, "1y")
         _, third = await world.tokens.replace(attrs.evolve(RENEWABLE, id=token.id))
         world.tokens.authenticate(third)
         forever, _ = await world.tokens.create(token_wish())
-        with pytest.raises(InvalidRequest, match="never ends"):
+        with pytest.raises(InvalidRequest, match="never expires"):
             await world.tokens.allow_renewal(forever.id, "1y")
 
 
@@ -131,7 +131,7 @@ async def test_while_releases_mix_no_token_can_be_renewed_and_records_are_as_old
         token, _ = await world.tokens.create(token_wish(duration="90d"))
         assert "updated_at" not in ((await world.storage.get(f"tokens/bob/{token.id}")).value or {})
         for call in (world.tokens.create(RENEWABLE), world.tokens.allow_renewal(token.id, "1y")):
-            with pytest.raises(Conflict, match="once every node runs this version"):
+            with pytest.raises(Conflict, match="upgrade all nodes first"):
                 await call
 
 

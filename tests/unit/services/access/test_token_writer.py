@@ -63,7 +63,7 @@ async def test_if_storage_says_nothing_a_repetition_settles_it(username: str) ->
         wish = token_wish(id=token.id, username=username)
         async with lost_replies(world, then_down=True):
             with pytest.raises(
-                OutcomeUnknown, match=f"not known whether token '{token.id}' was replaced.*send the request"
+                OutcomeUnknown, match=f"not known whether token '{token.id}' was replaced.*repeat the request"
             ):
                 await world.tokens.replace(wish)
         _, new = await world.tokens.replace(wish)
@@ -95,7 +95,7 @@ async def test_without_a_repetition_the_old_secret_is_restored(username: str, fo
 async def test_no_token_stays_that_nobody_knows(found: bool) -> None:
     async with open_world() as world:
         async with lost_replies(world, then_down=True):
-            with pytest.raises(OutcomeUnknown, match=r"was created\. Nobody has its secret.*revoke it"):
+            with pytest.raises(OutcomeUnknown, match=r"was created\. Its secret was never shown.*revoke it"):
                 await world.tokens.create(token_wish())
         if found:
             await TokenReconciler(world.base).compare(Resync(), at_once=1)
@@ -149,7 +149,7 @@ async def test_of_two_replacements_at_once_one_loses() -> None:
                 nursery.start_soon(replace)
         assert (len(won), len(lost)) == (1, 2)
         assert works(world, won[0])
-        assert "has been changed meanwhile" in lost[0]
+        assert "was changed by another request" in lost[0]
 
 
 async def test_a_token_that_can_not_be_shared_is_not_stored() -> None:

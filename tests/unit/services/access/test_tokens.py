@@ -62,7 +62,7 @@ async def test_a_purpose_waits_until_no_node_that_would_drop_it_can_lead(
             world.cluster, "format", lambda: formats.PURPOSES - 1 if elapsed() < 60 else formats.PURPOSES
         )
         token, _ = await world.tokens.create(token_wish())
-        with pytest.raises(Conflict, match="once every node runs this version"):
+        with pytest.raises(Conflict, match="upgrade all nodes first"):
             await world.tokens.replace(token_wish(id=token.id, purpose="Anna, laptop"))
         assert world.tokens.get(token.id) == token
         await trio.sleep(59 - elapsed())

@@ -195,7 +195,7 @@ async def test_every_step_is_told_in_order() -> None:
         ({"issuer": "nope"}, "issuer", "invalid issuer 'nope' must be one of [bare test]"),
         ({"name": "a/b"}, "name", "invalid 'name' parameter: name \"a/b\" must not contain a path separator"),
         ({"name": ".."}, "name", "must not contain a parent directory reference"),
-        ({"name": "metadata"}, "name", "is reserved for a route"),
+        ({"name": "metadata"}, "name", "is reserved for an API route"),
         ({"domain": "a..b"}, "domain", "contains an empty label"),
         ({"renewal_days": "30-20"}, "renewal_days", "could not be higher than"),
         ({"days": 20, "renewal_days": "20"}, "renewal_days", "'renewal_days' (20) should be lower than 'days' (20)"),
@@ -304,7 +304,7 @@ async def test_a_change_tells_beforehand_what_it_makes_otherwise_and_revokes_for
         same, leaked = wish(csr=csr, labels="env=prod"), {"revoke": True, "reason": "keyCompromise"}
         assert world.certificates.made_otherwise(ALICE, same) == []
         assert world.certificates.made_otherwise(ALICE, wish(san="www.example.com")) == ["csr", "san"]
-        with pytest.raises(InvalidRequest, match="it requires 'revoke'"):
+        with pytest.raises(InvalidRequest, match="set 'revoke' to true"):
             await world.certificates.update(ALICE, wish(reason="superseded"))
         with pytest.raises(InvalidRequest, match="the compromised key"):
             await world.certificates.update(ALICE, wish(csr=csr, days=30, **leaked))

@@ -64,7 +64,10 @@ async def test_a_hook_that_refuses_ends_it_before_anything_is_spent_or_written(n
     async with world_with(refusing, notes.hook("later")) as world:
         with capture_logs() as logs, pytest.raises(OrderRefused) as caught:
             await world.certificates.request(ALICE, wish())
-        assert str(caught.value) == (f"not ordered: plugin 'no' rejected it with exit code 4; {LEADERS_LOG}")
+        assert str(caught.value) == (
+            "the certificate was not ordered: the pre-issuance hook 'no' rejected the order with exit code 4; "
+            f"{LEADERS_LOG}"
+        )
         assert notes.lines == ["no 3 example.com test http"]
         assert world.ca.requests == []
         assert world.budgets.ledger("test") == {}

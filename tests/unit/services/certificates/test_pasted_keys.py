@@ -107,7 +107,7 @@ async def test_the_keys_go_the_csrs_stay_and_the_certificates_are_marked() -> No
             done = await world.services.pasted_keys.run_once()
         assert done == {"removed": 3, "waiting": 0}
         assert keys_in(world) == []
-        told = [one["key"] for one in logs if one["event"].startswith("a private key was stored")]
+        told = [one["key"] for one in logs if one["event"].startswith("a private key had been pasted")]
         assert sorted(told) == [MADE.key, OLD.key, WEB.key]
         marked = {id.domain: world.state.disclosed(world.certificates.find(id)) for id in (WEB, OLD, MADE)}
         # The old one has had another key since.
@@ -235,7 +235,7 @@ async def test_what_somebody_is_working_on_waits_and_what_vault_denies_is_said()
         with structlog.testing.capture_logs() as logs:
             assert await world.services.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert "PRIVATE" not in base64.b64decode(world.certificates.find(WEB).csr).decode()
-        denied = {one["key"] for one in logs if one["event"] == "private key not removed from old versions"}
+        denied = {one["key"] for one in logs if "private key could not be removed" in one["event"]}
         assert denied == {f"certificates/{one.key}" for one in (WEB, MADE)}
     cast("Counted", world.storage).denies = False
     async with open_world(world.storage) as following:

@@ -127,7 +127,7 @@ async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_t
         async with open_world(world.storage) as following:
             await trio.testing.wait_all_tasks_blocked()
             assert [one.domain for one in following.certificates.list(Access("alice"))] == ["example.com"]
-    ignored = [one["key"] for one in logs if one["event"] == "order in storage can't be read, ignored"]
+    ignored = [one["key"] for one in logs if "order in storage can't be read" in one["event"]]
     assert ignored == [f"{orders}/{name}" for name in ("days", "expected", "key", "text", "traces")]
 
 

@@ -180,9 +180,7 @@ async def test_they_are_tried_in_their_order_and_the_first_error_is_raised_when_
             assert (await world.certificates.request(ALICE, wish())).certificate.issued_by == "good"
         assert mute.placed == []
         assert [
-            (one["issuer"], one.get("reason") or one["error"])
-            for one in logs
-            if one["event"] in {"issuer can't be used as a fallback", "trying another issuer"}
+            (one["issuer"], one.get("reason") or one["error"]) for one in logs if "fallback CA" in one["event"]
         ] == [
             ("mute", "no facts"),
             ("slow", "away"),
@@ -360,7 +358,7 @@ async def test_a_firewall_may_let_in_only_some_of_those_who_ask_for_a_ca(challen
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, wish(**{challenge: "kvring"}))
     assert said in str(caught.value)
-    assert ("a firewall may let in only some" in str(caught.value)) is about_firewalls
+    assert ("no firewall or geo-blocking" in str(caught.value)) is about_firewalls
 
 
 @pytest.mark.parametrize(("left", "asked", "told"), [(8, True, True), (7, True, False), (8, False, False)])

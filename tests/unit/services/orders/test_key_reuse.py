@@ -74,6 +74,6 @@ async def test_setting_waits_until_all_nodes_are_upgraded():
             return formats.SIGHTINGS
 
     async with open_world(cluster=MixedCluster()) as world:
-        with pytest.raises(InvalidRequest, match="once every node"):
+        with pytest.raises(InvalidRequest, match="upgrade all nodes first"):
             await world.certificates.request(ALICE, wish(reuse_key=True))
         await world.certificates.request(ALICE, wish())

@@ -67,7 +67,8 @@ async def test_the_next_leader_removes_what_the_last_one_could_not(site: Site, a
     second = site.leader()
     with capture_logs() as logs:
         assert await second.run_once() == {"removed": 7, "left": 0}
-    assert [(one["event"], one["provider"]) for one in logs[-7:]] == [("TXT record removed later", "memory")] * 7
+    removed = ("leftover challenge TXT record removed on retry", "memory")
+        assert [(one["event"], one["provider"]) for one in logs[-7:]] == [removed] * 7
     assert (site.provider.records, site.provider.busiest) == (set(), 4)
     assert await site.storage.list(LEFT) == []
     assert site.registry.get_sample_value("acme_manager_dns_records_removed_later_total", {"provider": "memory"}) == 7
@@ -116,7 +117,7 @@ async def test_a_defect_in_a_provider_is_an_error_like_others(site: Site) -> Non
         assert await leader.run_once() == {"removed": 0, "left": 1}
     failed, still = logs
     assert (failed["event"], failed["provider"]) == ("provider failed", "memory")
-    assert (still["event"], still["next_in"]) == ("TXT record still not removed", 60)
+    assert ("removal will be retried" in still["event"], still["next_in"]) == (True, 60)
 
 
 async def test_what_nobody_could_remove_for_a_month_is_given_up(site: Site) -> None:
@@ -125,7 +126,7 @@ async def test_what_nobody_could_remove_for_a_month_is_given_up(site: Site) -> N
     site.clock.at += timedelta(days=31)
     with capture_logs() as logs:
         assert await site.leader().run_once() == {"removed": 1, "left": 0}
-    assert (logs[-1]["event"], logs[-1]["reason"]) == ("TXT record given up", "can't remove a")
+    assert (logs[-1]["event"].startswith("giving up"), logs[-1]["reason"]) == (True, "can't remove a")
     assert await site.storage.list(LEFT) == []
 
 

@@ -166,7 +166,7 @@ async def test_an_order_at_a_ca_that_falls_silent_is_kept_for_the_next_request(
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: SlowSolver())
         with pytest.raises(OrderUnderWay):
             await world.certificates.request(ALICE, wish(dns_challenge="slow"))
-        with pytest.raises(IssuerUnavailable, match="no certificate in time: the CA is still validating"):
+        with pytest.raises(IssuerUnavailable, match="the order timed out: the CA is still validating"):
             await world.certificates.outcome(EXAMPLE)
         assert world.issuing.open_orders.of(EXAMPLE) is not None
 
@@ -249,7 +249,7 @@ async def test_a_dns_provider_gets_its_time_too(autojump_clock: MockClock, monke
     async with opened(ca, max_orders=1) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
         slow = wish(dns_challenge="slow")
-        with trio.fail_after(240), pytest.raises(OrderUnderWay, match="not in place yet"):
+        with trio.fail_after(240), pytest.raises(OrderUnderWay, match="not visible yet"):
             await world.certificates.request(ALICE, slow)
         await trio.sleep(300)
         assert (len(solver.visible), ca.answered) == (1, 1)
@@ -340,7 +340,7 @@ async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
         ca.habits = Habits(processing=1000 * DAY)
         with pytest.raises(OrderUnderWay):
             await (world.certificates.request(ALICE, wish()) if left is None else world.certificates.renew(EXAMPLE, ""))
-        with pytest.raises(IssuerUnavailable, match="no certificate in time"):
+        with pytest.raises(IssuerUnavailable, match="the order timed out"):
             await world.certificates.outcome(EXAMPLE)
         assert elapsed() == pytest.approx(longest * DAY, abs=HOUR)
         ca.habits, before = Habits(), counted(ca)
@@ -354,7 +354,7 @@ async def test_a_ca_that_has_lost_the_csr_gets_it_again_with_the_next_attempt(au
     ca.always = lambda request: httpx.Response(200, json=unmoved) if request.url.path == "/finalize/1" else None
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         await told(world)
-        with pytest.raises(IssuerUnavailable, match="is still 'ready'; the next attempt sends it again"):
+        with pytest.raises(IssuerUnavailable, match="is still 'ready'; the next attempt sends the CSR again"):
             await world.certificates.outcome(EXAMPLE)
         assert HOUR < elapsed() < 1.2 * HOUR
         ca.always = lambda _: None

@@ -103,7 +103,7 @@ async def test_a_host_replaces_a_key_for_which_its_ca_has_revoked_the_certificat
         assert await certificates.get(stored.certificate.id) == stored
         view = renewing.plans.describe(stored.certificate)
         assert view["new_key_wanted"]
-        assert "revoked for keyCompromise, or by whoever has the key: create another key" in view["last_error"]
+        assert "revoked for keyCompromise, or by the holder of the key: create another key" in view["last_error"]
         with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
             await certificates.update(ALICE, wish(csr=csr, days=30))
         renewed = await certificates.update(ALICE, wish(csr=csr_for("example.com")))

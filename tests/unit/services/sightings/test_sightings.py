@@ -90,7 +90,7 @@ async def test_members_of_a_team_see_what_has_their_names_or_is_on_their_hosts()
         await seen.take("eve", told("nmap", (made("x", "b.shop.example", "pay.example"), "b:443")))
         for owner, there in (("ops", ["pay.example"]), ("shop", ["b.shop.example", "pay.example"])):
             (theirs,) = [one for one in await seen.find(Access(owner)) if one.names == there]
-            with pytest.raises(InvalidRequest, match="names of others"):
+            with pytest.raises(InvalidRequest, match="names that are not yours"):
                 await seen.leave(theirs, "nothing to see here", "token t", 2**33)
 
 
@@ -98,10 +98,10 @@ async def test_a_flood_from_one_sender_leaves_room_for_others(monkeypatch: pytes
     monkeypatch.setattr(room, "_MOST", 3)
     async with seeing() as (_, seen, _):
         many = [(LEAF, PLACE.format(at)) for at in range(4)]
-        with pytest.raises(InvalidRequest, match="no room"):
+        with pytest.raises(InvalidRequest, match="limit for discovered certificates"):
             await seen.take("eve", told("nmap", *many))
         await seen.take("eve", told("nmap", *many[:3]))
-        with pytest.raises(InvalidRequest, match="no room"):
+        with pytest.raises(InvalidRequest, match="limit for discovered certificates"):
             await seen.take("eve", told("other", *many[3:]))
         await seen.take("alice", told("nmap", *many[:3]))
         await seen.take("eve", told("nmap", *many[:1], complete=True))
