@@ -68,7 +68,7 @@ async def test_the_next_leader_removes_what_the_last_one_could_not(site: Site, a
     with capture_logs() as logs:
         assert await second.run_once() == {"removed": 7, "left": 0}
     removed = ("leftover challenge TXT record removed on retry", "memory")
-        assert [(one["event"], one["provider"]) for one in logs[-7:]] == [removed] * 7
+    assert [(one["event"], one["provider"]) for one in logs[-7:]] == [removed] * 7
     assert (site.provider.records, site.provider.busiest) == (set(), 4)
     assert await site.storage.list(LEFT) == []
     assert site.registry.get_sample_value("acme_manager_dns_records_removed_later_total", {"provider": "memory"}) == 7
