@@ -78,10 +78,10 @@ install_package() {
   folder=$(mktemp -d)
   trap 'rm -rf "$folder"' EXIT
   chmod 755 "$folder"
-  fetch "/install/packages/$file" "$folder/$file" || fail "The agent's package could not be fetched. Nothing has changed."
+  fetch "/install/packages/$file" "$folder/$file" || fail "The agent's package could not be downloaded from $url. Nothing has changed. Check the connection, and run the command again."
   printf '%s  %s\n' "$checksum" "$folder/$file" | sha256sum -c - >/dev/null 2>&1 ||
     fail "The downloaded $file does not have the SHA-256 checksum that the server has announced. Nothing has changed. Run the command again; if this persists, check that all nodes have the same packages."
-  echo "Installing the agent. If this system installs updates at the moment, that takes until they are done." >&2
+  echo "Installing the agent. If system updates are running, the installation waits for them to finish." >&2
   if [ "$format" = deb ]; then
     export DEBIAN_FRONTEND=noninteractive
     apt="apt-get -qy -o DPkg::Lock::Timeout=600" # a new system installs its updates first

@@ -54,14 +54,14 @@ routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 
 _ORDER = (Step.ORDERED, Step.PRESENTED, Step.VALIDATED, Step.FINALIZED, Step.ISSUED, Step.STORED)
 _AWAITED = frozenset({"requested", "renewing", "changing"})
-_ISSUED = "Issued: the new certificate is ready."
+_ISSUED = "The new certificate has been issued."
 _WORDS = {
     RUNNING: (Tone.BUSY, "In progress"),
     ISSUED: (Tone.GOOD, "Issued"),
     DELETED: (Tone.GOOD, "Revoked and deleted"),
     FAILED: (Tone.BAD, "Failed"),
     INTERRUPTED: (Tone.WARN, "Interrupted"),
-    REMOVED: (Tone.WARN, "Removed"),
+    REMOVED: (Tone.WARN, "Removed from storage"),
 }
 
 DELETION = "certificate.delete"
@@ -102,9 +102,9 @@ def wanted(viewer: Viewer, args: Mapping[str, str]) -> CertificateId:
     request = current_request()
     owner, issuer, domain, name = (args.get(one, "") for one in ("owner", "issuer", "domain", "name"))
     if not owner:
-        raise InvalidRequest("the address lacks 'owner'", "owner")
+        raise InvalidRequest("the URL lacks the parameter 'owner'", "owner")
     if not name and not (issuer and domain):
-        raise InvalidRequest("the address lacks 'issuer' and 'domain', or 'name'", "name")
+        raise InvalidRequest("the URL needs either the parameters 'issuer' and 'domain', or 'name'", "name")
     id = CertificateId(owner, "" if name else issuer, "" if name else domain, name)
     request.names = {"issuer": id.issuer, "domain": id.domain, "name": id.name}
     request.audited = id.key
@@ -273,7 +273,7 @@ def steps_of(outcome: str, taken: Mapping[str, datetime | None]) -> list[dict[st
         for at, step in enumerate(wanted)
     ]
     if Step.REVOKED in taken:
-        label = "old one revoked" if wanted else "revoked"
+        label = "old certificate revoked" if wanted else "revoked"
         shown.append({"label": label, "state": "done", "at": taken[Step.REVOKED]})
     return shown
 
@@ -374,7 +374,7 @@ async def private_key(viewer: Viewer, form: Form) -> Response:
     """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
     stored = await _read(viewer, _owned(viewer, form))
     if not stored.private_key:
-        raise InvalidRequest("the server does not have the private key: it was created on its host")
+        raise InvalidRequest("the server does not have the private key: get it from the host that generated the CSR")
     if form.ticked("combined"):
         return _as_file(stored, Parts.of(stored).combined.encode(), ".combined.pem", _PEM)
     return _as_file(stored, stored.private_key.encode(), ".key", _PEM)
@@ -400,7 +400,10 @@ def _owned(viewer: Viewer, form: Form) -> CertificateId:
     """Return the form's certificate. Raises CertificateNotFound, and Denied if the viewer can't get its private key."""
     id = wanted(viewer, form.sent)
     if not may_have_key(viewer, id.owner):
-        raise Denied("only the owner can download a private key, with the scope 'read'; administrators can't")
+        raise Denied(
+            "only the owner can download a private key, not even administrators: log in with a token of the"
+            " certificate's owner that has the scope 'read'"
+        )
     return id
 
 
@@ -424,7 +427,7 @@ _STATES = {
     "early": "the renewal window has not opened yet",
     "open": "the renewal window is open",
     "late": "the renewal window has passed",
-    "over": "it has expired",
+    "over": "the certificate has expired",
     "forced": "a renewal has been requested",
     "unplanned": "no renewal is planned",
 }

@@ -63,7 +63,7 @@ from acme_manager.web.viewer import Viewer
 LABELS: Mapping[str, str] = {
     "owner": "Owner",
     "domain": "Domain",
-    "san": "More names",
+    "san": "Additional domains (SANs)",
     "issuer": "Issuer",
     "csr": "CSR",
     "key_type": "Key type",
@@ -147,7 +147,7 @@ def form_of(one: Certificate) -> Form:
 
 def present_form(one: Certificate, **more: str) -> Form:
     """Return the basis (forms.py) of a form about a certificate. A renewal changes nothing in it, except in `more`."""
-    more |= {"whose_key": f"that of the CSR with the digest {key_of(one)[:16]}" if one.csr else "created by the server"}
+    more |= {"whose_key": f"from the CSR with the key hash {key_of(one)[:16]}" if one.csr else "created by the server"}
     return Form({**form_of(one).fields, **{name: (value,) for name, value in more.items()}})
 
 
@@ -213,10 +213,10 @@ def what_is_wrong(viewer: Viewer, error: BaseException, shown_at: Mapping[str, s
 
 def _new_owner(owner: str, known: Collection[str]) -> Finding:
     if not owner:
-        return Finding(check="owner", ok=False, detail="say who the certificate belongs to")
+        return Finding(check="owner", ok=False, detail="enter the user or team that owns the certificate")
     if complaint := owner_complaint(owner):
         return Finding(check="owner", ok=False, detail=f"'{owner}' {complaint}")
-    advice = f"did you mean '{meant}'?" if (meant := mistyped(owner, known)) else "nobody has a token for it yet"
+    advice = f"did you mean '{meant}'?" if (meant := mistyped(owner, known)) else "check the spelling"
     return Finding(check="owner", ok=None, detail=f"'{owner}' is a new owner: {advice}")
 
 
@@ -271,7 +271,7 @@ def _key(form: Form, present: Certificate | None) -> Mapping[str, str]:
             return {"csr": present.csr, "key_type": present.key_type}
         case "csr":
             if not form["csr"]:
-                raise InvalidRequest("paste the CSR", "csr")
+                raise InvalidRequest("paste the CSR, or load it from a file", "csr")
             return {"csr": "".join(csr_as_sent(form["csr"]).split()), "key_type": ""}
         case _:
             return {"key_type": form["key_type"]}
@@ -406,7 +406,12 @@ def _id(owner: str, form: Form) -> CertificateId:
 
 
 def _context(form: Form, choices: Choices, **found: Any) -> dict[str, Any]:
-    nothing: dict[str, Any] = {"findings": [], "existing": None, "others": [], "labels": {**LABELS, "domain": "Names"}}
+    nothing: dict[str, Any] = {
+        "findings": [],
+        "existing": None,
+        "others": [],
+        "labels": {**LABELS, "domain": "Domains"},
+    }
     return fields_of(form, choices, **{**nothing, **found})
 
 
@@ -440,7 +445,7 @@ async def _remove(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
     current_request().action = "certificate.revoke" if revoking else "certificate.delete"
     reason = parse_reason(form["reason"]) if revoking else None
     if revoking and reason is None:
-        raise InvalidRequest("choose a reason", "reason")
+        raise InvalidRequest("choose a reason for the revocation", "reason")
     if form["confirm"] not in {title_of(present), (present.name or present.domain).strip()}:
         raise InvalidRequest(f"type '{title_of(present)}' to confirm", "confirm")
     await _revoke_host_tokens(viewer, form, present)
@@ -564,4 +569,10 @@ async def _update_context(
     )
 
 
-_WORDS = {"csr": "key", "san": "names", "dns_challenge": "challenge", "http_challenge": "challenge", "days": "lifetime"}
+_WORDS = {
+    "csr": "key",
+    "san": "domains",
+    "dns_challenge": "challenge",
+    "http_challenge": "challenge",
+    "days": "lifetime",
+}

@@ -40,7 +40,7 @@ _ALL = 10**9
 LIMITS = (25, 50, 100, 200)
 DEFAULT_LIMIT = 50
 RARE: Mapping[str, str] = {
-    "weakness": "Weak",
+    "weakness": "Weakness",
     "lifetime": "Lifetime",
     "profile": "Profile",
     "issued_by": "Issued by",
@@ -145,7 +145,7 @@ def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> Catalog
     sort = args.get("sort", "")
     if sort and sort.removeprefix("-") not in SORT_KEYS:
         raise InvalidRequest(
-            f"'sort' must be one of {', '.join(SORT_KEYS)}, with a '-' before it to reverse it", "sort"
+            f"'sort' must be one of {', '.join(SORT_KEYS)}, optionally prefixed with '-' for descending order", "sort"
         )
     codes = {code.value: code for code in CODES}
     conditions = [text for text in args.getlist("condition") if text]
@@ -198,7 +198,9 @@ def _span(text: str) -> tuple[float, float] | None:
     try:
         first, last = (datetime.fromisoformat(one).timestamp() for one in text.split("/"))
     except (ValueError, OverflowError):
-        raise InvalidRequest("'expires' must be like 2026-12-24T00:00:00Z/2026-12-31T00:00:00Z", "expires") from None
+        raise InvalidRequest(
+            "'expires' must be a time range, such as 2026-12-24T00:00:00Z/2026-12-31T00:00:00Z", "expires"
+        ) from None
     return first, last + 1
 
 
@@ -247,7 +249,7 @@ def _field(name: str, text: Cell | None = None, *, chosen: bool = False, everybo
 COLUMNS: Mapping[str, Column] = {
     one.key: one
     for one in (
-        Column(key="condition", label="Condition", text=lambda one: one.condition.code, sort="condition", chosen=True),
+        Column(key="condition", label="Status", text=lambda one: one.condition.code, sort="condition", chosen=True),
         _field("domain", chosen=True),
         _field("name"),
         _field("san"),
@@ -282,7 +284,7 @@ COLUMNS: Mapping[str, Column] = {
 
 _MORE = (
     Column(key="reason", label="Reason for the next renewal", text=lambda one: one.plan.reason if one.plan else ""),
-    Column(key="sentence", label="Condition in words", text=lambda one: one.condition.sentence),
+    Column(key="sentence", label="Status details", text=lambda one: one.condition.sentence),
     _field("fingerprint"),
     _field("issued_by", lambda one: one.certificate.actual_issuer),
 )

@@ -37,9 +37,9 @@ _YEAR = timedelta(days=365)
 _ISSUER = "ISSUER"
 _CSV_COLUMNS = ("names", "state", "key", "weaknesses", "issuer", "serial", "not_before", "not_after", "seen_at")
 VERDICTS = {
-    Verdict.UNKNOWN: (Tone.WARN, "Unknown"),
-    Verdict.OLD: (Tone.WARN, "Old one served"),
-    Verdict.KNOWN: (Tone.QUIET, "Known"),
+    Verdict.UNKNOWN: (Tone.WARN, "Unmanaged"),
+    Verdict.OLD: (Tone.WARN, "Outdated on host"),
+    Verdict.KNOWN: (Tone.QUIET, "Ignored"),
     Verdict.OURS: (Tone.GOOD, "Managed or replaced"),
 }
 

@@ -50,8 +50,8 @@ _MOST_FIELDS = 2000
 _MUCH = 64 * 1024  # bytes to read in a thread
 _LONGEST_ADDRESS = 2500  # it is in the header of a redirect, for which proxies have 4 kB in all (nginx)
 _KEY_LEFT_OUT = (
-    "A private key was pasted here. It has been left out, and is not stored anywhere: check the rest before you submit"
-    " it again. If anybody else may have seen the key, create a new one."
+    "A private key was pasted here. The key has been removed, and was not stored. Check the remaining input, and submit"
+    " the form again. If anybody else may have seen the key, generate a new key."
 )
 _NOT_FOR_THEM = (NotAuthenticated, AdministratorsOnly, ReadOnly, MissingScope, NotFound)
 _BASIS = "basis"
@@ -246,7 +246,7 @@ async def read_form() -> tuple[Viewer, Form]:
     """Return who sent the form, and its fields. Raises NotAuthenticated, and FormRefused if it isn't from our pages."""
     viewer = await find_viewer()
     if viewer.session is None:
-        raise NotAuthenticated("forms need a login: log in first, or use the API (/swagger)")
+        raise NotAuthenticated("submitting a form requires a browser session: log in first, or use the API (/swagger)")
     form = await read_fields()
     check_form_token(form, viewer.form_token)
     return viewer, form
@@ -256,7 +256,7 @@ async def read_fields() -> Form:
     """Read the current request's fields. Raises FormRefused."""
     request = current_request()
     if request.headers.get("Sec-Fetch-Site", "same-origin") not in {"same-origin", "none"}:
-        raise FormRefused("another site sent this form")
+        raise FormRefused("this form was submitted from another site, and was rejected as a possible CSRF attack")
     body = await request.content()
     return await aside(len(body) > _MUCH, Form.read, body)
 

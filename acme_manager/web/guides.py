@@ -32,9 +32,9 @@ from acme_manager.domain.installation import (
 
 _TOKEN_FILE = "/etc/acme-manager/token"  # noqa: S105 a path
 _NEEDS_AGENT = Markup(
-    'First <a href="manual?page=agent#by-hand">install the agent</a>: it also installs every renewal. If the host has '
-    "one, only add the entry below “certificate” to its configuration. Its token has to reach this certificate, and "
-    "the files are in its <code>certificate_dir</code>."
+    'First <a href="manual?page=agent#by-hand">install the agent</a>, which also deploys every renewal. If the host '
+    "already runs the agent, only add the entry under <code>certificate:</code> to its configuration. The agent's "
+    "token must have access to this certificate. The files are written to the agent's <code>certificate_dir</code>."
 )
 _START_AGENT = ("systemctl enable acme-manager-client", "systemctl restart acme-manager-client")
 _CONFIG_FILE = "/etc/acme-manager/client-config.yml"
@@ -96,7 +96,7 @@ def guides(
     by_curl = Guide(
         name="With curl, for anything else",
         steps=(save_token, SetupStep(_curl(certificate, endpoint))),
-        note="Needs jq. Repeat the second step in its folder after each renewal, and reload what uses these files.",
+        note="Requires jq. After each renewal, repeat step 2 in the same directory, and reload the service.",
     )
     if client_only:
         with_agent = () if certificate.csr else (_client_with_agent(certificate, endpoint, save_token),)
@@ -111,7 +111,7 @@ def guides(
         Guide(
             name="Windows, IIS",
             steps=(SetupStep(_windows(certificate), "PowerShell, as administrator"),),
-            note=f"First download the PKCS#12 file, as {certificate.owner}.",
+            note=f"First log in as the owner {certificate.owner}, and download the PKCS#12 file.",
         ),
     )
 
@@ -176,7 +176,7 @@ def _client_usage(certificate: Certificate) -> Sequence[Guide]:
     recipes = (
         ("curl", curl, _PATHS_NOTE),
         ("Python", python, _PATHS_NOTE),
-        ("nginx as a proxy", nginx, f"{_PATHS_NOTE} Have `post_cmd_run` reload nginx."),
+        ("nginx as a proxy", nginx, f"{_PATHS_NOTE} Set `post_cmd_run` to reload nginx."),
         ("Java", java, _JAVA_NOTE),
     )
     return [Guide(name=f"Call a service: {name}", steps=(SetupStep(text),), note=note) for name, text, note in recipes]

@@ -75,7 +75,7 @@ async def home() -> Response:
         around += unrestricted_ca_alerts(known.alerts.base)
     with suppress(NotFound):  # there is no ACME server
         if viewer.oversees and (waiting := len(pending_accounts())):
-            title = count(waiting, "ACME client waits for approval", "ACME clients wait for approval")
+            title = count(waiting, "ACME client is pending approval", "ACME clients are pending approval")
             around.append(Trouble(key="ACME clients", tone=Tone.WARN, title=title, page="acme-clients", action="View"))
     around += host_troubles(await known.hosts.wrong(viewer.read_access), forecast)
     operations, oidc = known.operations.list() if viewer.sees_all else (), known.settings.config.ui.oidc
@@ -126,12 +126,12 @@ def _basis(overview: Overview) -> str:
     """Say how many certificates are served, as somebody has seen, and what is known of the others."""
     seen = overview.seen
     if seen == overview.total > 1:
-        return f"All {seen:,} are served"
+        return f"All {seen:,} certificates are deployed"
     found = (
-        (Code.FINE, "is served", "are served"),
-        (Code.ARRIVING, "is on its way", "are on their way"),
-        (Code.ISSUED, "was just issued", "were just issued"),
-        (Code.UNSEEN, "is not seen on any host", "are not seen on any host"),
+        (Code.FINE, "certificate is deployed", "certificates are deployed"),
+        (Code.ARRIVING, "certificate is being deployed", "certificates are being deployed"),
+        (Code.ISSUED, "certificate was just issued", "certificates were just issued"),
+        (Code.UNSEEN, "certificate is not verified on any host", "certificates are not verified on any host"),
     )
     known = "; ".join(count(overview.counts[code], one, many) for code, one, many in found if overview.counts[code])
     return known or count(overview.total, "certificate")
@@ -310,12 +310,14 @@ class Histogram:
             more = min(_height(day.forced, most or day.forced), top)
             parts = {"planned": (top, height), "forced": (top - more, more)}
             shown = {kind: part for kind, part in parts.items() if part[1]}
-            words = f"{day.date:%a %-d %b}: {calm:,}" + (f", and {day.forced:,} in bulk actions" if day.forced else "")
+            words = f"{day.date:%a %-d %b}: {calm:,}"
+            if day.forced:
+                words += f", and {day.forced:,} in bulk operations"
             self.columns.append(HistogramColumn(x=number * _WIDTH, width=_WIDTH - _GAP, parts=shown, words=words))
         self.words = f"Planned renewals in the next {len(days)} days: {self.total:,} in total"
         if self.busiest is not None:
             self.words += f", {planned[0]:,} today, at most {most:,} on {self.busiest.date:%-d %b}"
-        self.words += f"; {self.forced:,} more in bulk actions." if self.forced else "."
+        self.words += f"; {self.forced:,} more in bulk operations." if self.forced else "."
 
 
 def _height(number: int, most: int) -> int:

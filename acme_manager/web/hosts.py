@@ -118,7 +118,11 @@ def _haystack(host: Host, *, outdated: bool) -> str:
     labels = {USES[one.use] for one in host.certificates}
     if outdated:
         labels.add("outdated agent")
-    texts = (host.name, host.owner, host.version, SILENT if host.silent else "", *labels, *host.senders)
+    if host.silent:
+        labels.update(("offline", SILENT))
+    if any(one.shown_as.old and one.tone is Tone.BAD for one in host.certificates):
+        labels.add("expired on host")
+    texts = (host.name, host.owner, host.version, *labels, *host.senders)
     return searchable(" ".join((*texts, *(one.title for one in host.certificates))))
 
 
@@ -137,9 +141,13 @@ async def dismiss(viewer: Viewer, form: Form) -> Response:
     found = reports.of_host(owner, name) if name else list(filter(services().hosts.is_gone, reports.silent()))
     found = [one for one in found if may_change(viewer, one.owner)]
     if not found:
-        raise NotFound(f"there is no host '{name}' that you may dismiss" if name else "no host is silent")
+        raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
     if not all(map(services().hosts.is_gone, found)):
-        raise InvalidRequest(f"'{name}' still reports: it can be dismissed once it is silent for a week", "host")
+        raise InvalidRequest(
+            f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
+            " revoked",
+            "host",
+        )
     await services().host_records.dismiss(found)
     return go_to("hosts", said="dismissed-host")
 
@@ -153,7 +161,7 @@ async def redeliver(viewer: Viewer, form: Form) -> Response:
         viewer.require(Scope.UPDATE, owner, current_request().audited)
     found = [one for one in services().reports.of_host(owner, name) if one.report.redelivers]
     if not (found and may_change(viewer, owner)):
-        raise NotFound(f"there is no destination '{name}' that you may have delivered to")
+        raise NotFound(f"there is no deployment target '{name}' that you may redeploy to")
     services().reports.redeliver(*found)
     return go_to("hosts", said="redelivering")
 
@@ -181,7 +189,9 @@ async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Respon
     for report in services().reports.of_host(owner, host):
         tokens += services().host_codes.behind(report)
     if not (tokens and viewer.manages(tokens[0].username)):
-        raise NotFound(f"no machine called '{host}' has a token of its own")
+        raise NotFound(
+            f"no enrolled host '{host}' was found: to remove another host, revoke its token on the Tokens page"
+        )
     return await page(
         "host_remove.html",
         viewer,
@@ -202,7 +212,7 @@ async def remove(viewer: Viewer, form: Form) -> Response:
     request.audited = ", ".join(chosen)
     tokens = [services().tokens.get(id) for id in chosen]
     if not tokens or not all(viewer.manages(one.username) for one in tokens):
-        raise InvalidRequest("select at least one", _TICKED)
+        raise InvalidRequest("select at least one machine", _TICKED)
     form.require_typed(tokens[0].username)
     await revoke_noted(tokens, known=chosen)
     request.action = None  # each has an entry
@@ -211,9 +221,9 @@ async def remove(viewer: Viewer, form: Form) -> Response:
 
 _MOST_OFFERED = 500  # certificates to choose from
 _MOST_SHOWN = 10  # hosts
-_AGAIN = "The command can still be used."
-_LOG = "If this lasts, the agent's log there says why: `journalctl -u acme-manager-client`"
-_UNKNOWN = "If you don't know this host, somebody else has used the command: the page Hosts can remove it."
+_AGAIN = "Fix the problem, then run the same install command again."
+_LOG = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
+_UNKNOWN = "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
 
 
 class HostArrival(msgspec.Struct, frozen=True, kw_only=True):
@@ -290,7 +300,7 @@ def _arrivals(certificate: Certificate) -> Iterator[HostArrival]:
     for token in services().tokens.list():
         waits = host_of(token) and token.username == certificate.owner and token.write_access.covers(certificate)
         if waits and not any(is_from(report, token) for report, _ in reports):
-            advice, state = f"{_LOG}. {_UNKNOWN}", "the agent is installed, and fetches it"
+            advice, state = f"{_LOG}. {_UNKNOWN}", "agent installed, fetching the certificate"
             yield HostArrival(host=host_of(token), tone=Tone.BUSY, state=state, advice=advice)
     heard = (one for one in reports if not services().reports.is_silent(one[0], one[1:]))
     for report, installed in sorted(heard, key=lambda one: -one[0].at):
@@ -305,12 +315,14 @@ def _arrivals(certificate: Certificate) -> Iterator[HostArrival]:
 def _arrival(host: str, installed: Installed, certificate: Certificate) -> HostArrival:
     served = installed.served
     if installed.fingerprint != certificate.fingerprint:
-        return HostArrival(host=host, tone=Tone.BUSY, state="has an older one, and fetches this one", advice=_LOG)
+        return HostArrival(host=host, tone=Tone.BUSY, state="outdated, fetching the new certificate", advice=_LOG)
     if served is None:
-        advice = installed.unseen or "Its agent has seen no service there that uses it."
+        advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
         return HostArrival(host=host, tone=Tone.QUIET, state="installed", advice=advice)
     if served.ok:
         port = installed.check.partition("/")[0].rpartition(":")[2]
         return HostArrival(host=host, tone=Tone.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
-    advice = "Is its web server running, does it use these files, and does its firewall let the port through?"
+    advice = (
+        "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
+    )
     return HostArrival(host=host, tone=Tone.WARN, state=f"installed, but not served: {served.why}", advice=advice)

@@ -50,7 +50,8 @@ def unattended(command: str) -> str:
 async def script(code: str) -> Response:
     """Get the script that sets up a host.
 
-    For `curl … | sudo sh`, with a code from the UI. If the code can't be used, the script says why: curl would not.
+    For `curl … | sudo sh`, with an enrollment token from the UI's "Add a host" page. If the token is invalid, used or
+    expired, the response is a script that prints the reason and exits with status 1.
     """
     current_request().credentials = (code,)
     try:
@@ -85,7 +86,10 @@ def _secure_endpoint() -> ServerEndpoint:
     """Return how hosts reach this server. Raises InvalidRequest without TLS: the network could alter the script."""
     endpoint = server_endpoint()
     if endpoint.url.startswith("http:") and not is_loopback(urlsplit(endpoint.url).hostname or ""):
-        raise InvalidRequest("this needs https (/ui/manual?page=tls); if a proxy has that, name it in ui.external_url")
+        raise InvalidRequest(
+            "installing or upgrading the agent requires HTTPS: enable TLS on this server (see /ui/manual?page=tls), or,"
+            " if a proxy terminates TLS, set ui.external_url to the proxy's https:// URL"
+        )
     return endpoint
 
 

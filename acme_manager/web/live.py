@@ -38,7 +38,7 @@ async def events() -> Response:
     viewer = await find_viewer()
     owner, notices = viewer.read_access.owner, _noticing(viewer.read_access) if viewer.read_access.limited else None
     if _open_streams.available_tokens < 1 or (owner and _streams_of[owner] >= _MOST_OF_ONE):
-        raise Unavailable("too many open pages receive updates from this node", 10.0)
+        raise Unavailable("this node has reached its limit of live-updating pages: close unused browser tabs", 10.0)
     signals = services().signals
     request = current_request()
     last = request.headers.get("Last-Event-ID") or request.args.get("after")

@@ -39,7 +39,7 @@ async def show() -> Response:
     except (NotAuthenticated, StorageUnavailable):
         viewer = None
     if not _NAME.fullmatch(name) or not manual(f"{name}.md").is_file():
-        raise NotFound("this installation has no such page of the manual")
+        raise NotFound("the installed manual has no page with this name: see /ui/manual for the contents")
     title, text = await trio.to_thread.run_sync(rendered, name)
     return await page("manual.html", viewer, title=title, text=text)
 
@@ -49,7 +49,7 @@ async def picture(name: str) -> Response:
     """Return a picture of the manual. Those of the web UI itself are only in packages."""
     file = manual(f"images/{name}")
     if not _PICTURE.fullmatch(name) or not file.is_file():
-        raise NotFound("this installation has no such picture")
+        raise NotFound("the installed manual has no image with this name")
     return Response(await trio.Path(file).read_bytes(), content_type=_TYPES[file.suffix])
 
 

@@ -34,11 +34,11 @@ async def index() -> Response:
 @routes.get("/certificates")
 @describe({200: OriginalCertificatesAnswer, 303: Nothing}, security=(API_KEY, BEARER), problems=_PROBLEMS)
 async def certificates() -> Response:
-    """List certificates as the Go program does.
+    """List certificates in the format of the original Go implementation.
 
-    Includes the challenges that apply to each. Returns all certificates with the API key, and with a token those of its
-    owner. If `ui.public_read` is set, a request without either also gets all. Browsers are redirected to the
-    corresponding page.
+    Each record includes the certificate's effective challenge. The API key returns all certificates, and a token
+    returns its owner's certificates. If `ui.public_read` is set, unauthenticated requests also get all certificates.
+    Browsers are redirected to the Certificates page.
     """
     if is_browser():
         return lead_to("ui/certificates")
@@ -49,10 +49,10 @@ async def certificates() -> Response:
 @routes.get("/tokens")
 @describe({200: OriginalTokensAnswer, 303: Nothing}, security=API_KEY, problems=_PROBLEMS)
 async def tokens() -> Response:
-    """List tokens as the Go program does.
+    """List tokens in the format of the original Go implementation.
 
     Returns all tokens by ID, but without their hashes. Requires the API key, unless `ui.public_read` is set. Browsers
-    are redirected to the corresponding page.
+    are redirected to the Tokens page.
     """
     if is_browser():
         return lead_to("ui/tokens")

@@ -50,9 +50,9 @@ ROWS = 50  # of a list
 _ZONE = "acme_manager_zone"  # the cookie in which a browser says its time zone
 _PLAIN_WORDS = {  # for those of the Go program
     'domain "': '"',
-    "has a wildcard label in a non-leading position": "has a * that is not its first part",
+    "has a wildcard label in a non-leading position": "has a * that is not the first label (write it as *.example.com)",
     "contains an empty label": "has two dots in a row, or one at its start",
-    "contains an invalid label": "has an invalid part",
+    "contains an invalid label": "has an invalid label",
 }
 _MOMENT = 3.0  # seconds; nodes inform each other within a fraction of one
 

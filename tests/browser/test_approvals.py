@@ -19,7 +19,7 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
 
     alice.go("certificate-request?issuer=pebble")
     expect(alice.page.get_by_label("Purpose")).to_be_hidden()
-    alice.page.get_by_label("Names").fill(NAME)
+    alice.page.get_by_label("Domains", exact=True).fill(NAME)
     alice.page.get_by_label("Purpose").fill("New checkout service")
     assert violations(alice.page) == []
     alice.page.get_by_role("button", name="Request approval").click()

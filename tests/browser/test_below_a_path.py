@@ -20,7 +20,7 @@ def test_everything_works_below_a_path_and_at_any_node(new_person: NewPerson, st
     assert cookies["acme_manager_session"] == f"{PREFIX}/ui"
     page.get_by_role("navigation", name="Main").get_by_role("link", name="Certificates").click()
     page.get_by_role("link", name="Request a certificate").first.click()
-    page.get_by_label("Names", exact=True).fill("below.example.test")
+    page.get_by_label("Domains", exact=True).fill("below.example.test")
     page.get_by_label("Issuer").select_option("pebble")
     expect(page.locator("#passed")).to_be_visible()
     page.get_by_role("button", name="Request certificate").click()

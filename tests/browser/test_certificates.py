@@ -71,11 +71,11 @@ def test_a_first_certificate_gets_from_an_empty_form_onto_a_host(
     admin.go("certificate-request")
     admin.clicks()
     page.get_by_label("Owner").fill("first")
-    page.get_by_label("Names", exact=True).fill("https://host.example.test/, *.host.example.test")
+    page.get_by_label("Domains", exact=True).fill("https://host.example.test/, *.host.example.test")
     page.get_by_label("Issuer").select_option("pebble")
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("#said")).to_contain_text("Issued")
-    page.get_by_text("By hand, also on Windows").click()
+    page.get_by_text("Manual installation").click()
     page.get_by_role("link", name="Create a token for first").click()
     page.get_by_role("button", name="Create token").click()
     expect(page.get_by_text("Copy it now")).to_be_visible()
@@ -179,10 +179,10 @@ def fill_in_while_it_is_looked_at(page: Page) -> None:
     ahead = page.locator("#ahead")
     expect(ahead).to_contain_text("Enter a domain and select an issuer")
     page.wait_for_load_state()  # what is typed before the script runs is not looked at
-    page.get_by_label("Names", exact=True).press_sequentially("shop.elsewhere.example")
+    page.get_by_label("Domains", exact=True).press_sequentially("shop.elsewhere.example")
     page.get_by_label("Issuer").select_option("pebble")
     expect(ahead.locator(".status.bad").first).to_be_visible()
-    page.get_by_label("Names", exact=True).fill("shop.example.test")
+    page.get_by_label("Domains", exact=True).fill("shop.example.test")
     expect(ahead.locator(".status.bad")).to_have_count(0)
     expect(ahead.locator("#passed")).to_be_visible()
 
@@ -249,7 +249,9 @@ def test_a_private_key_that_is_pasted_into_a_search_gets_into_no_address(alice: 
     search = page.get_by_role("searchbox")
     search.fill("-----BEGIN EC PRIVATE KEY----- MHcCAQEE")
     expect(search).to_have_value("")
-    expect(search).to_have_attribute("placeholder", "A private key was pasted here, and removed")
+    expect(search).to_have_attribute(
+        "placeholder", "The pasted private key was removed. Never paste private keys here."
+    )
     search.fill("nothing")
     expect(page).to_have_url(re.compile("q=nothing"))
     assert not [url for url in asked if "PRIVATE" in url]

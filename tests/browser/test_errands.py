@@ -90,16 +90,18 @@ def test_whoever_is_woken_sees_on_a_phone_what_has_expired_and_what_is_next(
     expect(why.first).to_be_hidden()  # an entry has two lines
     person.clicks()
     person.go()
-    expect(person.page.get_by_role("heading", level=1)).to_have_text("Visitors see errors")
+    expect(person.page.get_by_role("heading", level=1)).to_have_text(
+        "Outage in progress: clients see certificate errors"
+    )
     expect(person.page.get_by_role("heading", level=1)).to_be_in_viewport()
-    expect(person.page.locator("#summary")).to_contain_text("The next one follows on")
+    expect(person.page.locator("#summary")).to_contain_text("The next outage is expected on")
     first = person.page.locator("#wrong li").first
     expect(first).to_contain_text("late.example.com")
     assert person.clicks() == 0
     first.get_by_role("button", name="Retry now").click()
     expect(person.page.locator("h1 .status")).to_have_text("Issued")
     person.go()
-    expect(person.page.get_by_role("heading", level=1)).to_contain_text("You can sleep until")
+    expect(person.page.get_by_role("heading", level=1)).to_contain_text("Outage expected in")
     expect(person.page.locator("#summary")).to_contain_text("soon.example.com")
 
 
@@ -120,7 +122,7 @@ def test_a_name_is_found_as_people_write_it_and_what_expires_soon_with_a_click(a
 
 def test_many_certificates_get_a_label_and_are_replaced_where_they_were_ticked(anna: Person) -> None:
     page = anna.page
-    for action in ("Labels", "Replace"):
+    for action in ("Edit labels", "Replace"):
         anna.go("certificates?limit=100")
         page.get_by_role("searchbox").fill("shop")
         expect(page.locator("#found tbody tr")).to_have_count(MANY)
@@ -128,7 +130,7 @@ def test_many_certificates_get_a_label_and_are_replaced_where_they_were_ticked(a
         page.get_by_label("Select all on this page").click()
         expect(page.get_by_text(f"{MANY} selected")).to_be_in_viewport()
         page.get_by_role("button", name=action, exact=True).click()
-        if action == "Labels":
+        if action == "Edit labels":
             page.get_by_label("Add").fill("team=shop")
             page.get_by_role("button", name="Change labels").click()
             expect(page.get_by_text(f"Changed the labels of {MANY} certificates")).to_be_visible()
@@ -185,7 +187,7 @@ def test_back_and_reload_show_what_was_typed_and_ticked_instead_of_sending_it_ag
     expect(page.get_by_label("Valid for")).to_have_value("soon")
     anna.go("certificates")
     page.locator("#found tbody input").first.check()
-    page.get_by_role("button", name="Labels").click()
+    page.get_by_role("button", name="Edit labels").click()
     expect(page.get_by_label("Add")).to_be_visible()
     hosts.click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Hosts")
@@ -215,7 +217,7 @@ def test_a_deletion_is_regretted_with_a_click_and_the_log_knows_whose_it_was(ann
     page.get_by_role("button", name="Undo").click()
     expect(page.get_by_text(SAID["restored"])).to_be_visible()
     page.locator("#facts > summary").click()
-    page.get_by_role("link", name="Who changed it").click()
+    page.get_by_role("link", name="View changes in the audit log").click()
     expect(page.get_by_role("row").filter(has_text="Deleted a certificate")).to_contain_text("API key")
     assert anna.clicks() == 3
 
@@ -253,7 +255,7 @@ def test_a_request_that_failed_is_corrected_in_its_form(anna: Person) -> None:
     page.get_by_role("link", name="Edit the request").click()
     assert anna.clicks() == 1
     expect(page.get_by_label("Issuer")).to_have_value("test")
-    page.get_by_label("Names", exact=True).fill("accepted.example.com")
+    page.get_by_label("Domains", exact=True).fill("accepted.example.com")
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("h1 .status")).to_have_text("Issued")
     assert anna.clicks() == 1
@@ -268,7 +270,7 @@ def test_an_owner_types_a_name_and_has_certificate_and_key_for_nginx_with_four_c
     alice.go("certificate-request")
     alice.clicks()
     expect(page.get_by_label("Issuer")).to_have_value("test")  # of several, the one that she had last
-    page.get_by_label("Names", exact=True).fill("https://www.bücher.example.com/path")
+    page.get_by_label("Domains", exact=True).fill("https://www.bücher.example.com/path")
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("h1 .status")).to_have_text("Issued")
     page.locator("#download-menu summary").click()
@@ -285,7 +287,7 @@ def test_an_owner_types_a_name_and_has_certificate_and_key_for_nginx_with_four_c
 
 def test_lines_for_a_first_receiver_of_messages_are_a_click_away(anna: Person) -> None:
     anna.go()
-    anna.page.get_by_role("link", name="Nobody gets messages about problems").click()
+    anna.page.get_by_role("link", name="No notification channels are configured").click()
     expect(anna.page.locator("#first pre").first).to_contain_text("notifications:")
     assert anna.clicks() == 1
 

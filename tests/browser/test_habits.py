@@ -159,7 +159,7 @@ def test_what_is_typed_before_the_script_is_there_is_searched_for_and_checked(
     page.route("**/app.js*", lambda route: scripts.append(route))  # noqa: PLW0108 as above
     for address, field, typed, shown in (
         ("certificates", "Search", "no such name", "#found :text('No matching certificate')"),
-        ("certificate-request?issuer=pebble", "Names", "early.example.test", "#passed"),
+        ("certificate-request?issuer=pebble", "Domains", "early.example.test", "#passed"),
     ):
         with page.expect_request("**/app.js*"):
             page.goto(f"{alice.url}/ui/{address}", wait_until="commit")

@@ -41,7 +41,7 @@ def test_a_half_remembered_name_is_found_from_any_page_without_a_click(admin: Pe
     page.keyboard.press("/")
     expect(search).to_be_focused()
     page.keyboard.type("shpo exam")
-    expect(page.locator("#finder [data-heard]")).to_have_text(re.compile("These match “shop exam”"))
+    expect(page.locator("#finder [data-heard]")).to_have_text(re.compile("Showing results for “shop exam”"))
     assert violations(page) == []
     assert page.locator("#found tbody tr").count() == rows > 0
     page.keyboard.press("Enter")
@@ -77,7 +77,7 @@ def test_every_main_entry_of_the_menu_is_one_tab_after_the_other(admin: Person) 
 def test_a_certificate_is_asked_for_without_a_mouse(alice: Person) -> None:
     page = alice.page
     alice.go("certificate-request")
-    page.get_by_label("Names", exact=True).focus()
+    page.get_by_label("Domains", exact=True).focus()
     page.keyboard.type("keys.example.test")
     tab_to(page, page.get_by_label("Issuer"))
     page.keyboard.type("web")

@@ -209,7 +209,7 @@ def test_nothing_is_wrong_with_what_tells_of_errors(new_person: NewPerson, furni
     wrong["not found"] = violations(page) + seen_on_phone(person)
     person.go("certificate-request")
     page.get_by_label("Owner").fill("a/b")
-    page.get_by_label("Names", exact=True).fill("not a name")
+    page.get_by_label("Domains", exact=True).fill("not a name")
     page.get_by_label("Issuer").select_option("pebble")
     with person.foreseeing(400):
         page.get_by_role("button", name="Request certificate").click()

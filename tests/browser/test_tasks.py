@@ -70,7 +70,7 @@ def test_what_is_wrong_is_seen_at_once_and_mended_with_a_click(admin: Person, be
     admin.go()
     behind.call(add_zone, behind.value, "lost.example")
     zone.get_by_role("button", name="Retry all 2").click()
-    expect(page.get_by_text("being tried again")).to_be_visible()
+    expect(page.get_by_text("being retried")).to_be_visible()
     expect(zone).to_have_count(0)
     for name in LOST:
         expect(page.locator("#wrong")).not_to_contain_text(name)

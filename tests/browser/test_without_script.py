@@ -20,11 +20,11 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
     page = person.page
     person.go("certificate-request")
     person.log_in(behind.value.node.token)
-    page.get_by_label("Names", exact=True).fill("plain.example.test")
+    page.get_by_label("Domains", exact=True).fill("plain.example.test")
     page.get_by_label("Issuer").select_option("web")
-    page.get_by_role("button", name="Check only").click()
+    page.get_by_role("button", name="Dry run").click()
     expect(page.locator("#passed")).to_be_visible()
-    expect(page.get_by_label("Names", exact=True)).to_have_value("plain.example.test")
+    expect(page.get_by_label("Domains", exact=True)).to_have_value("plain.example.test")
     with finalizing_waits(behind):
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_text(SAID["requested"])).to_be_visible()

@@ -66,7 +66,7 @@
     const button = event.target.closest("[data-copy]");
     if (!button) return;
     button.dataset.label ||= button.textContent;
-    button.textContent = await copy(button) ? "Copied" : "Not copied";
+    button.textContent = await copy(button) ? "Copied" : "Copy failed";
     setTimeout(() => { button.textContent = button.dataset.label; }, 1500);
   });
 
@@ -337,10 +337,10 @@
       showWork(false);
       if (response.ok) swap(new DOMParser().parseFromString(text, "text/html"), !address);
       if (response.ok) state("");
-      else if (response.status === 404) state("What this page shows no longer exists.");
-      else state("The server can’t update this page at the moment. What you see may be out of date.");
+      else if (response.status === 404) state("The item on this page no longer exists. It may have been deleted.");
+      else state("The server can’t update this page at the moment. The data shown may be out of date.");
     } catch {
-      state("The server does not respond. What you see may be out of date.");
+      state("The server does not respond. The data shown may be out of date.");
     } finally {
       looking = false;
       showWork(search);
@@ -492,7 +492,7 @@
       for (const field of form.elements) {
         if (!/BEGIN [A-Z ]*PRIVATE KEY/.test(field.value)) continue;
         field.value = "";
-        field.placeholder = "A private key was pasted here, and removed";
+        field.placeholder = "The pasted private key was removed. Never paste private keys here.";
       }
       clearTimeout(timer);
       timer = setTimeout(() => {
@@ -527,7 +527,7 @@
         place.replaceChildren(...fresh.childNodes);
       } catch (error) {
         if (error.name === "AbortError") return; // the next check is running
-        place.textContent = "The checks have failed. Your input is kept: you can submit it, or try again.";
+        place.textContent = "The preflight checks could not be run. You can still submit the form, or try again.";
       }
       place.removeAttribute("aria-busy");
     };

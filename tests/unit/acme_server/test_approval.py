@@ -203,13 +203,13 @@ async def test_administrators_decide_on_a_page() -> None:
         token, admin = await house.token(purpose="NAS"), await administrator(api)
         assert "Nobody is waiting" in (await admin.get("acme-clients")).text
         client = await registered(house, **{"User-Agent": "truenas/1"})
-        assert "1 ACME client waits for approval" in (await admin.get()).text
+        assert "1 ACME client is pending approval" in (await admin.get()).text
         page = await admin.get("acme-clients")
         assert "truenas/1" in page.id("client-list").text
         nothing_chosen = await admin.submit(page.form("acme-client-approve"))
         assert (nothing_chosen.status, "choose the token" in nothing_chosen.text) == (400, True)
         done = await admin.submit(page.form("acme-client-approve"), token=token.id)
-        assert "The client has the rights" in (await admin.get(done.goes_to)).said
+        assert "The ACME client has been approved" in (await admin.get(done.goes_to)).said
         assert (await client.order("www.example.com"))[0].status_code == 201
         for action in ("acme-client-refuse", "acme-clients-clear"):
             await registered(house)

@@ -178,10 +178,10 @@ async def test_a_request_that_failed_can_be_dismissed_and_nothing_else_can() -> 
         assert (await alice.post("certificate-dismiss", fields | token)).status == 404
         note(api, key, attempt("failed", "ordered", error="no such zone"))
         home = await alice.get()
-        assert "1 problem needs attention" in home.text
+        assert "1 alert needs attention" in home.text
         page = await alice.follow(await alice.submit(home.form("certificate-dismiss")))
-        assert "Dismissed" in page.said
-        assert "problem needs attention" not in page.text
+        assert "has been dismissed" in page.said
+        assert "alert needs attention" not in page.text
         assert api.world.certificates.list(EVERYTHING) == []
         await api.world.certificates.request(ALICE, wish())
         assert (await alice.post("certificate-dismiss", fields | token)).status == 409
@@ -212,7 +212,7 @@ async def test_a_secret_that_was_removed_by_hand_is_not_called_unreadable() -> N
         await api.world.certificates.request(ALICE, wish())
         await api.world.storage.purge("certificates/alice/test/example.com")
         page = await (await administrator(api)).get("certificate?owner=alice&issuer=test&domain=example.com")
-        assert "no longer in storage. Somebody has removed its secret" in page.said
+        assert "no longer in storage. Its secret was deleted directly in storage" in page.said
 
 
 async def test_hosts_say_what_they_have_and_callers_what_they_fetched() -> None:

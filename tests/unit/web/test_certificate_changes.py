@@ -56,7 +56,7 @@ async def test_a_change_of_labels_orders_nothing_and_a_change_of_names_does() ->
         form = await form_on(alice, "certificate-update")
         changed = form.with_({"san": "shop.example.com", "profile": "other", "revoke": "on", "reason": "keyCompromise"})
         page = await alice.post("certificate-update-check", changed)
-        assert "This orders a new certificate. Because of the changed profile, names." in page.said
+        assert "This orders a new certificate. You changed: profile, domains." in page.said
         assert page.form("certificate-update").values["reason"] == "keyCompromise"
         assert (await alice.post("certificate-update", changed)).goes_to.endswith("said=changing")
         await api.settle()
@@ -95,7 +95,7 @@ async def test_a_csr_stays_as_it_is_until_another_one_is_pasted_or_the_server_is
         other = base64.b64decode(csr_for("example.com")).decode()
         for change in ({"key": "csr", "csr": other}, {"key": "server", "csr": other}):
             page = await alice.post("certificate-update-check", form.with_(change))
-            assert "Because of the changed key" in page.said
+            assert "You changed: key" in page.said
         page = await alice.submit(form, key="csr", csr="nonsense", san="www.example.com")
         assert (page.status, list(page.wrong())) == (400, ["csr"])
         assert page.form("certificate-update").values["csr"] == "nonsense"

@@ -50,7 +50,7 @@ async def test_while_storage_is_down_a_deleted_certificates_page_says_so() -> No
         await api.services.removal.delete(EXAMPLE, revoke=False)
         api.world.storage.down = StorageUnavailable("Vault is sealed")
         page = await admin.get(f"certificate?{OF_EXAMPLE}")
-        assert "Whether the certificate can be restored is not known" in page.said
+        assert "whether this certificate can be restored" in page.said
         assert "Vault is sealed" in page.said
         forgotten = await admin.get(f"certificate?{OF_EXAMPLE.replace('example.com', 'other.example.com')}")
         assert (forgotten.status, "Vault is sealed" in forgotten.said) == (503, True)

@@ -73,18 +73,18 @@ async def test_names_are_taken_as_they_are_pasted_and_who_has_them_already_is_sa
         form = (await admin.get(FORM)).form(FORM)
         typed = {"owner": "bob", "issuer": "test", "domain": "https://www.example.com/shop,\n example.com.; "}
         ahead = (await admin.post("certificate-check", form.with_(typed))).id("ahead")
-        assert "finance has a certificate for it, valid for 3 months." in ahead.text
+        assert "finance already has a certificate for these domains, valid for 3 months." in ahead.text
         assert ahead.all("a", href="certificate?owner=finance&issuer=test&domain=%2A.example.com")
-        assert "'bob' is a new owner: nobody has a token for it yet" in ahead.text
+        assert "'bob' is a new owner: check the spelling" in ahead.text
         assert "www.example.com, example.com" in ahead.one(id="passed").text
         assert (await admin.submit(form, **typed)).goes_to.startswith("certificate?owner=bob&issuer=test&domain=www")
         await api.settle()
         assert api.services.certificates.find(CertificateId("bob", "test", "www.example.com")).san == "example.com"
         wrong = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id("ahead")
         assert [one.text for one in wrong.all("li") if one.text.startswith("Problem")] == [
-            'Problem Names "a..b" has two dots in a row, or one at its start'
+            'Problem Domains "a..b" has two dots in a row, or one at its start'
         ]
-        for owner, problem in (("a/b", "'a/b' must be a name without slashes"), ("", "say who the certificate")):
+        for owner, problem in (("a/b", "'a/b' must be a name without slashes"), ("", "enter the user or team")):
             wrong = (await admin.post("certificate-check", form.with_({**typed, "owner": owner}))).id("ahead")
             assert f"Problem Owner {problem}" in wrong.text
 

@@ -71,7 +71,7 @@ async def test_columns_are_kept_in_the_address_and_remembered() -> None:
         keep(api, *MANY)
         admin = await administrator(api)
         usual = heads(await admin.get("certificates"))
-        assert usual == ["Condition", "Domain", "Issuer", "Owner", "Expires", "Next renewal", "Labels"]
+        assert usual == ["Status", "Domain", "Issuer", "Owner", "Expires", "Next renewal", "Labels"]
         page = await admin.get("certificates?columns=hosts&columns=serial&columns=domain&columns=x&remember=columns")
         assert heads(page) == ["Domain", "Serial", "Hosts"]
         assert "columns=domain%2Cserial%2Chosts" in page.root.one("thead").all("a")[0]["href"]
@@ -93,7 +93,10 @@ async def test_an_owner_sees_their_own_and_no_column_of_owners() -> None:
         for address in ("certificates?owner=bob", "certificates?q=c.example"):
             page = await alice.get(address)
             assert titles(page) == []
-            told = "You see only those of alice." in page.text, bool(page.root.all("input", id="in-owner"))
+            told = (
+                "You can see only the certificates of alice." in page.text,
+                bool(page.root.all("input", id="in-owner")),
+            )
             assert told == (("owner=bob" in address),) * 2
             assert (await alice.json(address)).json == []
             assert len((await alice.get(address.replace("certificates", "certificates-csv"))).body.splitlines()) == 1

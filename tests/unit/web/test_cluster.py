@@ -152,7 +152,7 @@ async def test_a_member_is_given_up_once_its_name_is_typed() -> None:
         assert cluster.forgotten == []
         done = await admin.submit(again.form("cluster-forget"), typed="node-2")
         assert cluster.forgotten == ["node-2"]
-        assert "has been forgotten" in (await admin.follow(done)).said
+        assert "has been removed from the cluster" in (await admin.follow(done)).said
 
 
 async def test_a_member_that_somebody_has_stopped_can_be_given_up_at_once() -> None:

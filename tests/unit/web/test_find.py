@@ -67,9 +67,9 @@ async def test_what_was_probably_meant_is_said() -> None:
     async with open_api() as api:
         stock(api)
         admin = await administrator(api)
-        assert "These match “grafana”" in (page := await admin.get("find?q=grafna")).text
+        assert "Showing results for “grafana”" in (page := await admin.get("find?q=grafna")).text
         assert [len(one) for one in hits(page).values()] == [3]
-        assert "These match" not in (await admin.get("find?q=grafana")).text
+        assert "Showing results for" not in (await admin.get("find?q=grafana")).text
         assert "Nothing matches “zzzzz”" in (await admin.get("find?q=zzzzz")).text
         assert hits(await admin.get("find")) == {}
         assert (await admin.json("find?q=grafna")).json["meant"] == "grafana"

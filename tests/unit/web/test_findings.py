@@ -23,7 +23,7 @@ async def test_a_file_is_added_and_taking_over_fills_in_the_request() -> None:
         await alice.submit(form, text=scan(pem(SHOP)))
         page = await alice.get("findings")
         assert "10.0.0.4:443 nginx" in page.text
-        (link,) = [one["href"] for one in page.root.all("a") if one.text.startswith("Take over")]
+        (link,) = [one["href"] for one in page.root.all("a") if one.text.startswith("Replace with managed certificate")]
         request = (await alice.get(link)).form("certificate-request")
         assert str(request.values["domain"]).split() == ["shop.example.com", "www.shop.example.com"]
         assert request.values["key_type"] == "EC256"

@@ -24,7 +24,7 @@ async def test_the_second_of_two_edits_is_told_what_differs_and_goes_on_from_the
         page = await admin.submit(second, labels="env=prod", days="30")
         assert page.status == 412
         assert "The record was changed after you opened it" in page.said
-        assert "More names: was www.example.com, is now www.example.com shop.example.com" in page.said
+        assert "Additional domains (SANs): was www.example.com, is now www.example.com shop.example.com" in page.said
         assert api.services.certificates.find(EXAMPLE).labels == "env=test"
         again = page.form(UPDATE)
         assert (again.values["labels"], again.values["days"]) == ("env=prod", "30")

@@ -32,7 +32,7 @@ from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import ALICE, NOW, wish
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
-ALL = "All 3 are served"
+ALL = "All 3 certificates are deployed"
 HEAVIEST = 60_000  # octets of the page, in the worst case; style and script come to 15,000 more
 
 
@@ -65,8 +65,8 @@ async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
         known = api.world.state.certificates.records()
         for number, (title, tone) in enumerate(
             (
-                ("3 are not seen on any host", "quiet"),
-                ("1 is served; 2 are not seen on any host", "quiet"),
+                ("3 certificates are not verified on any host", "quiet"),
+                ("1 certificate is deployed; 2 certificates are not verified on any host", "quiet"),
                 (ALL, "good"),
             )
         ):
@@ -77,11 +77,11 @@ async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
             page = await admin.get()
             assert page.root.one("h1").text == title
             assert tone in page.id("summary")["class"]
-        assert "3 certificates, seen within the last day, next renewal in" in page.id("summary").text
+        assert "3 certificates, verified within the last day, next renewal in" in page.id("summary").text
         assert not page.id("wrong").all("li")
         assert page.id("upcoming").one("img")["alt"].endswith("from the first to expire to the last: 3 deployed")
         assert page.id("upcoming").one("svg", class_="histogram")["aria-label"].startswith("Planned renewals in the")
-        assert "1 node, led by alone, storage available" in page.id("cluster").text
+        assert "1 node, leader alone, storage available" in page.id("cluster").text
         assert "23 Dec" in page.id("upcoming").text
         admin.keep("acme_manager_zone", "Pacific/Kiritimati")  # where it is tomorrow
         assert "24 Dec" in (await admin.get()).id("upcoming").text
@@ -99,7 +99,7 @@ async def test_a_deleted_certificate_that_a_host_serves_has_a_date_and_a_way_bac
         (problem,) = wrong(page).values()
         assert entry_of("deleted").about("web-1", "example.com") in problem.text
         assert "visitors notice in 60 days" in problem.text
-        assert page.root.one("h1").text.startswith("You can sleep until")
+        assert page.root.one("h1").text.startswith("Outage expected in")
         await admin.submit(page.form("certificate-restore"))
         assert not (await admin.get()).id("wrong").all("li")
         api.world.state.withdraw(known.id.key)
@@ -123,8 +123,8 @@ async def test_failures_with_one_cause_are_one_thing_with_its_reason_and_its_rem
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
         found = wrong(page)
-        assert page.root.one("h1").text == "Visitors see errors"
-        assert f"{len(found)} problems need attention" in page.id("summary").text
+        assert page.root.one("h1").text == "Outage in progress: clients see certificate errors"
+        assert f"{len(found)} alerts need attention" in page.id("summary").text
         unreachable = next(one for title, one in found.items() if "and 37 more" in title)
         assert "The renewal is failing: the CA can't be reached: connection refused" in unreachable.text
         assert "next attempt in" in unreachable.text
@@ -176,7 +176,7 @@ async def test_a_secret_that_was_restored_by_hand_is_no_problem() -> None:
         await world.storage.purge(key)
         await world.reconciler.run_once()
         admin = await administrator(api)
-        assert "1 problem needs attention" in (await admin.get()).text
+        assert "1 alert needs attention" in (await admin.get()).text
         await world.storage.put(key, secret.value, expected=0)
         await world.reconciler.run_once()
         assert not (await admin.get()).id("wrong").all("li")
@@ -209,7 +209,7 @@ async def test_a_zone_is_one_problem_and_all_of_it_is_retried_at_once() -> None:
         assert "Retry all 4" in found.text
         page = await admin.follow(await admin.submit(page.form("certificates-retry")))
         assert not any(one.failures for _, one in state.renewals.items())
-        assert "being tried again" in page.said
+        assert "being retried" in page.said
         await api.settle()
         first = api.services.certificates.find(CertificateId("alice", "test", "new.nowhere.example"))
         assert first.labels == "env=prod"
@@ -226,9 +226,9 @@ async def test_hosts_are_told_once_and_not_by_certificate() -> None:
         old = [Installed(issuer="test", domain=name, fingerprint="before") for name in names]
         api.services.reports.take("alice", Report(host="lb-1", certificates=tuple(old)))
         page = await (await administrator(api)).get()
-        assert page.root.one("h1").text.startswith("You can sleep until ")
-        assert "Then a.example on lb-1 runs out" in page.id("summary").text
-        assert "1 problem needs attention" in page.id("summary").text
+        assert page.root.one("h1").text.startswith("Outage expected in ")
+        assert "UTC, a.example on lb-1 will expire" in page.id("summary").text
+        assert "1 alert needs attention" in page.id("summary").text
         assert list(wrong(page)) == ["lb-1 serves 3 old certificates"]
 
 
@@ -237,7 +237,7 @@ async def test_what_visitors_notice_first_is_said_first_and_then_what_nobody_not
         page = await (await administrator(api)).get()
         titles = list(wrong(page))
         assert titles[0].startswith("Expired ")
-        assert "visitors see errors" in wrong(page)[titles[0]].text
+        assert "causing an outage" in wrong(page)[titles[0]].text
         assert titles[1] == "Storage is unavailable"
         assert "visitors notice in" in wrong(page)[titles[1]].text
         assert titles.index("The new config.yml can't be applied") > max(
@@ -307,7 +307,7 @@ async def test_it_shows_what_is_under_way_and_the_room_at_cas() -> None:
         happening = page.id("happening")
         assert len(happening.all("ol", class_="steps")) == 3
         assert happening.all("li", class_="now")[0].text == "validated (in progress)"
-        assert "0 of 300 new orders left, the next one in" in page.id("room").text
+        assert "0 of 300 new orders left, one more available in" in page.id("room").text
         ((id, operation),) = api.world.state.operations.items()
         for kind in OperationKind:
             api.world.state.operations.put(id, attrs.evolve(operation, kind=kind))
@@ -336,7 +336,7 @@ async def test_the_public_sees_all_and_has_no_buttons() -> None:
     async with in_disorder() as api:
         public(api.services.settings)
         page = await Browser(api).get()
-        assert "problems need attention" in page.id("summary").text
+        assert "alerts need attention" in page.id("summary").text
         assert page.root.all("form", method="post") == []
         assert "The new config.yml can't be applied" not in wrong(page)
 
@@ -347,7 +347,7 @@ async def test_whoever_has_no_certificates_is_told_what_to_do_first() -> None:
         assert admin.id("first").one("a")["href"] == "certificate-request"
         reader = await (await owner(api, Scope.READ)).get()
         assert not reader.id("first").all("a")
-        assert "An administrator can" in reader.id("first").text
+        assert "Ask an administrator" in reader.id("first").text
 
 
 async def test_the_page_stays_light_in_the_worst_case_and_says_the_same_to_programs() -> None:

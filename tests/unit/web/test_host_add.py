@@ -53,7 +53,10 @@ def install_script(packages: str) -> str:
     ("stubs", "said"),
     [
         ({"dpkg": "echo riscv64"}, "https://acme.test has no package of the agent for this host (deb, riscv64)."),
-        ({"curl": "exit 6"}, "The agent's package could not be fetched. Nothing has changed."),
+        (
+            {"curl": "exit 6"},
+            "The agent's package could not be downloaded from https://acme.test. Nothing has changed.",
+        ),
         (
             {"apt-get": "echo 'Reading'; echo 'E: No python3'; exit 100"},
             "The agent could not be installed; it needs Python from this system's own package sources. E: No python3",
@@ -87,7 +90,7 @@ async def test_the_script_of_a_line_has_its_code_and_no_log_does(capsys: pytest.
     async with open_api(replaced={"agent_packages": AgentPackages("/nowhere")}) as api:
         await api.world.certificates.request(ALICE, wish())
         page, line = await page_with_line(api)
-        assert "only where the agent is installed already" in page.said
+        assert "only on hosts that already have the agent" in page.said
         found = re.fullmatch(r"curl -fsS http://localhost(/install/([a-z2-7-]{29})) \| sudo sh", line)
         assert found, line
         for _ in range(2):  # who reads the script first can still run it
@@ -127,7 +130,7 @@ async def test_curl_gets_the_servers_key_if_no_proxy_is_in_between_and_nobody_a_
         for scheme, headers, text in (
             ("https", {}, f"pin={tls.identity.pin}\n"),
             ("https", {"X-Forwarded-Proto": "https"}, "pin=''\n"),
-            ("http", {}, "this needs https ("),
+            ("http", {}, "requires HTTPS"),
         ):
             host = {"Host": "acme.test", **headers}
             answer = await api.client.get(f"/install/{code.text}", scheme=scheme, headers=host)
@@ -148,7 +151,7 @@ async def test_the_open_page_says_how_far_each_host_is_and_what_is_in_the_way() 
             api.services.reports.take("alice", Report(host=host, certificates=(one,)))
 
         page, _ = await page_with_line(api)
-        assert "None yet" in page.id("arrivals").text
+        assert "No hosts yet" in page.id("arrivals").text
         code, _ = await api.services.host_codes.make(found)
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
         reports("good", Served(ok=True))
@@ -157,13 +160,13 @@ async def test_the_open_page_says_how_far_each_host_is_and_what_is_in_the_way() 
         admin = await administrator(api)
         arrivals = (await admin.get(PAGE)).id("arrivals").text
         assert "good installed · serving on :443 ✓" in arrivals
-        assert "bad installed, but not served: a:443: connection refused Is its web server running" in arrivals
-        assert "new the agent is installed, and fetches it" in arrivals
-        assert "old has an older one" in arrivals
+        assert "bad installed, but not served: a:443: connection refused Check that the web server" in arrivals
+        assert "new agent installed, fetching the certificate" in arrivals
+        assert "old outdated, fetching" in arrivals
         clock.at += timedelta(days=3)
         arrivals = (await (await administrator(api)).get(PAGE)).id("arrivals").text
-        assert "good last seen 3 days ago: installed · serving on :443 If this lasts" in arrivals
-        assert "old last seen 3 days ago: has an older one" in arrivals
+        assert "good last seen 3 days ago: installed · serving on :443 If this persists" in arrivals
+        assert "old last seen 3 days ago: outdated, fetching" in arrivals
         clock.at += timedelta(days=5)
         api.services.reports.notice_silence()
         arrivals = (await (await administrator(api)).get(PAGE)).id("arrivals").text
@@ -182,7 +185,7 @@ async def test_the_open_page_says_what_is_in_the_way_until_the_code_is_used() ->
         told = await api.client.post("/api/v1/invitation/host", json=body)
         assert (await told.get_json())["token"] == ""
         admin, live = await administrator(api), page.root.one("body")["data-instead"]
-        assert "web-1 no nginx <b> The command can still be used" in (await admin.get(live)).id("arrivals").text
+        assert "web-1 no nginx <b> Fix the problem, then run" in (await admin.get(live)).id("arrivals").text
         await api.client.post("/api/v1/invitation/host", json=body | {"trouble": ""})
         assert "no nginx" not in (await admin.get(live)).text
 
@@ -199,7 +202,7 @@ async def test_only_administrators_let_hosts_in_and_choose_among_what_the_server
         page = await admin.get("host-add")
         names = [one.text for one in page.root.all("option")]
         assert names == sorted(names)
-        assert "There are more" in page.text
+        assert "This list is incomplete" in page.text
         for page in (PAGE, "host-add"):
             assert (await (await owner(api)).get(page)).status == 403
 

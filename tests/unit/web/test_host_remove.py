@@ -43,12 +43,12 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
         first, second = [await let_in(api, domain, "localhost") for domain in ("a.example", "b.example")]
         admin = await administrator(api)
         row = (await admin.get("hosts")).id("host-list").one("tbody").one("tr")
-        assert "2 machines were let in under this name" in row.text
+        assert "2 machines are enrolled under this name" in row.text
         page = await admin.get(next(one["href"] for one in row.all("a") if one.text == "Remove… localhost"))
-        assert "everything stays" in page.said
+        assert "private keys stay on the host" in page.said
         values = {one.one("label").text: one.one("input")["value"] for one in boxes(page, "field-machine")}
-        assert sorted(values) == ["With a.example", "With b.example"]
-        assert "Last fetch from " in page.text
+        assert sorted(values) == ["Machine with a.example", "Machine with b.example"]
+        assert "Last download from " in page.text
         found = await admin.get(page.id("field-machine").all("a")[0]["href"])
         assert "Let a host in with a code" in found.text
 
@@ -58,7 +58,7 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
         assert (await admin.submit(form, typed="bob", machine=chosen)).wrong() == {"typed": "type 'alice' to confirm"}
         assert (await admin.submit(form, typed="alice", machine=f"{chosen}0")).status == 409
         done = await admin.follow(await admin.submit(form, typed="alice", machine=chosen))
-        assert "Removed. Its certificates stay valid" in done.said
+        assert "token has been revoked. Its certificates stay valid" in done.said
         assert [await works(api, one) for one in (first, second)] == [True, False]
 
         both = await let_in(api, "b.example", "localhost"), await let_in(api, "a.example", "localhost")

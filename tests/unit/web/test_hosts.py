@@ -78,7 +78,7 @@ async def test_it_shows_what_services_have_beside_our_certificates() -> None:
         )
         api.services.reports.take("alice", Report(host="web1", foreign=(other,)))
         found = rows(await (await administrator(api)).get("hosts"))
-        assert "1 other that nobody manages here <old>.example nginx, port 4430, expires" in found["web1"]
+        assert "1 unmanaged certificate <old>.example nginx, port 4430, expires" in found["web1"]
 
 
 async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
@@ -103,7 +103,7 @@ async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
         assert not (await alice.get("hosts?q=web-3")).id("host-list").all("form", action="hosts-dismiss")
         form = Form.read((await alice.get("hosts?q=web-1")).id("host-list").one("form", action="hosts-dismiss"))
         refused = await alice.submit(form, host="web-3")  # which reports
-        assert (refused.status, "silent for a week" in refused.text) == (400, True)
+        assert (refused.status, "offline for 7 days" in refused.text) == (400, True)
         page = await alice.follow(await alice.submit(form))
         assert list(rows(page)) == ["two", "web-0", "web-2", "web-3"]
         everything = next(form for form in page.root.all("form") if "2 silent hosts" in form.text)

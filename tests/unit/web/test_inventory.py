@@ -76,7 +76,7 @@ async def test_what_is_weak_stands_on_top_and_what_is_not_is_said_too() -> None:
         assert page.body.index('id="weak"') < page.body.index('id="all"') < page.body.index('id="by-issuer"')
         assert "1 host reporting" in page.id("all").text
         table = await admin.get("certificates?weakness=short_rsa")
-        assert "Weak: RSA keys shorter than 2048 bits" in table.text
+        assert "Weakness: RSA keys shorter than 2048 bits" in table.text
         assert "b.example" in table.id("found").text
         assert "a.example" not in table.id("found").text
         assert "or with all" not in table.text  # an operation has no words for that choice, and would take them all

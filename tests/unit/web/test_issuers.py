@@ -46,7 +46,9 @@ async def test_the_root_of_a_ca_of_the_house_is_there_as_a_file() -> None:
         assert "Root certificate" not in card(await admin.get("issuers"), "test").text
         house = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
         settings_of(api).go_by(attrs.evolve(config, issuers={"test": house}))
-        (link,) = [one for one in card(await admin.get("issuers"), "test").all("a") if one.text == "Install it"]
+        (link,) = [
+            one for one in card(await admin.get("issuers"), "test").all("a") if one.text == "Download root certificate"
+        ]
         assert (await api.client.get(link["href"].removeprefix(".."))).status_code == 200
 
 
@@ -55,7 +57,7 @@ async def test_what_is_wrong_is_told_with_what_stands_in_meanwhile() -> None:
         api.world.findings.note("test", None)
         api.world.findings.note("test", DirectoryUnavailable("no such host"))
         test = card(await (await administrator(api)).get("issuers"), "test")
-        for words in ("Unavailable", "no such host", "It was last healthy", "Fallback in the meantime: spare"):
+        for words in ("Unavailable", "no such host", "The CA was last healthy", "Fallback in the meantime: spare"):
             assert words in test.text
         api.world.findings.note("test", None, withdrawn={"tlsclient": 2})
         test = card(await (await administrator(api)).get("issuers"), "test")
@@ -74,11 +76,11 @@ async def test_room_and_pauses_are_shown_with_when_there_is_more() -> None:
         test = card(await admin.get("issuers"), "test")
         for words in (
             "New orders of this account 287 of 300 left",
-            "www.example.com · Certificates for the same names 0 of 5 left, next in 5 minutes",
+            "www.example.com · Certificates for the same names 0 of 5 left, one more available in 5 minutes",
             "Paused by the CA",
             "in 10 minutes",
             "Preset “letsencrypt”",
-            "Renewals exempt from the first two limits",
+            "Renewals exempt from the limits on new orders",
         ):
             assert words in test.text
         assert "Renewals count as orders" in card(await admin.get("issuers"), "bare").text

@@ -135,12 +135,12 @@ async def test_who_comes_without_their_groups_is_told_why_there_is_nothing() -> 
     async with open_desk(attrs.evolve(OIDC, own_username_scope=(Scope.CREATE,))) as desk:
         desk.provider.claims["groups"] = []
         await desk.come_back(await desk.begin())
-        assert "None of your groups at the log-in provider has certificates here" in (await desk.browser.get()).text
+        assert "None of your SSO groups is mapped to a team" in (await desk.browser.get()).text
         desk.api.world.state.publish(certificate("hers.example", "alice"))
         desk.provider.claims["groups"] = ["web-team"]
         await desk.browser.submit((await desk.browser.get()).form("logout"))
         await desk.come_back(await desk.begin())
-        assert "1 certificate of alice can" in (await desk.browser.get()).said
+        assert "no longer see 1 certificate owned by alice" in (await desk.browser.get()).said
 
 
 @pytest.mark.parametrize(("scope", "has_key"), [(Scope.READ, True), (Scope.REPORT, False)])

@@ -35,7 +35,7 @@ async def test_a_test_message_shows_what_has_become_of_it_and_no_address_is_show
 async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_lines_to_add() -> None:
     async with open_api() as api:
         browser = await administrator(api)
-        assert "Nobody gets messages about problems" in (await browser.get("")).root.text
+        assert "No notification channels are configured" in (await browser.get("")).root.text
         lines = (await browser.get("notifications")).id("service-1").one("button").attributes["data-copy"]
         config = yaml.safe_load(f"common:\n{lines}")
         assert config["common"]["notifications"][0]["to"] == ADDRESSES["Mail"]
@@ -43,7 +43,7 @@ async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_line
     receivers += (Receiver(name="mail", to=ADDRESSES["Mail"]), Receiver(name="env", to="env:WHERE"))
     async with open_api(common=Common(notifications=receivers)) as api:
         browser = await administrator(api)
-        assert "Nobody gets messages" not in (await browser.get("")).root.text
+        assert "notification channel" not in (await browser.get("")).root.text
         page = (await browser.get("notifications")).root.text
         assert "e-mail to ann@example.com,ben@example.com" in page
         assert ("PASSWORD" in page, "env:WHERE" in page) == (False, True)
@@ -57,6 +57,6 @@ async def test_whose_problems_no_receiver_hears_of_is_said() -> None:
             for owner in ("web-1", "shop"):
                 api.world.state.publish(certificate("www.example.com", owner))
             browser = await administrator(api)
-            assert ("Nobody gets messages about some problems" in (await browser.get("")).root.text) == unheard
+            assert ("Some alerts have no notification channel" in (await browser.get("")).root.text) == unheard
             said = "Nobody is told of problems of CAs, nodes and storage, shop"
             assert (said in (await browser.get("notifications")).root.text) == unheard

@@ -56,7 +56,7 @@ async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:
         assert "A private key was pasted here." in page.id("ahead").text
         page = await alice.submit(form, **TYPED)
         assert (page.status, list(page.wrong())) == (400, ["csr"])
-        assert "create a new one" in page.wrong()["csr"]
+        assert "generate a new key" in page.wrong()["csr"]
         again = page.form(REQUEST)
         assert again.values["csr"] == CSR.strip()
         assert again.values["labels"] == "env=prod"

@@ -154,7 +154,7 @@ async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_repo
         assert (found.total, found.unread, sum(found.counts["key"].values())) == (5, 1, 4)
         assert found.elsewhere == {"unknown": 1}
         assert "1 certificate could not be read yet" in page.said
-        assert shown(page, "elsewhere") == {"Unknown": "1"}
+        assert shown(page, "elsewhere") == {"Unmanaged": "1"}
 
 
 async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:

@@ -61,8 +61,8 @@ def test_an_operation_does_not_flatten_the_others() -> None:
     first, second = days(88, 4)
     drawn = Histogram([replace(first, forced=86), second])
     assert [one.parts for one in drawn.columns] == [{"planned": (70, 50), "forced": (0, 70)}, {"planned": (20, 100)}]
-    assert drawn.columns[0].words == "Tue 24 Nov: 2, and 86 in bulk actions"
-    assert drawn.words.endswith("6 in total, 2 today, at most 4 on 25 Nov; 86 more in bulk actions.")
+    assert drawn.columns[0].words == "Tue 24 Nov: 2, and 86 in bulk operations"
+    assert drawn.words.endswith("6 in total, 2 today, at most 4 on 25 Nov; 86 more in bulk operations.")
     assert Histogram([replace(first, renewals=86, forced=86)]).columns[0].parts == {"forced": (20, 100)}
 
 

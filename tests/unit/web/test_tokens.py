@@ -220,7 +220,7 @@ async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_cl
         assert "b/ never matches" in page.text
         assert "still sees them" in (await admin.get("token-replace?id=old")).text
         done = await admin.submit(page.form("token-limit"))
-        assert "now sees only" in (await admin.follow(done)).said
+        assert "can now read only" in (await admin.follow(done)).said
         assert not (await admin.get("tokens")).has_form("token-limit")
         await api.world.reconciler.run_once()
         assert api.services.tokens.get("old") == attrs.evolve(old, limits_reading=True)
@@ -232,7 +232,7 @@ async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the
         made, _ = await api.services.tokens.create(token_wish(duration="300d"))
         admin = await administrator(api)
         done = await admin.submit((await admin.get("tokens")).form("token-renewal"))
-        assert "can be renewed by its holder" in (await admin.follow(done)).said
+        assert "holder can now renew it" in (await admin.follow(done)).said
         assert "renewable" in (await admin.get("tokens")).text
         assert not (await admin.get("tokens")).has_form("token-renewal")
         clock.at += timedelta(days=200)
