@@ -30,6 +30,7 @@ from acme_manager.config.address import join_host_port, parse_address
 from acme_manager.config.load import Sources
 from acme_manager.config.model import VAULT_PKI, Config, Flags, IssuerConfig, VaultConfig
 from acme_manager.domain.audit import SYSTEM
+from acme_manager.domain.http_challenge import STORED_BUILTIN
 from acme_manager.errors import wrong_flag
 from acme_manager.issuance.account_store import AccountPlace
 from acme_manager.issuance.issuer import open_issuer
@@ -213,7 +214,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         storage.format = ring.format
         context.solvers.secrets.storage = storage
         http, tls_alpn = HttpChallenges(ring, ring.leads), TlsChallenges(ring, ring.leads)
-        keeper = make_issuers(context, storage, ring, {"kvring": http, "tls-alpn-01": tls_alpn}, open_cas)
+        keeper = make_issuers(context, storage, ring, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, open_cas)
         node = make_services(
             context, storage, ring, keeper.issuers, http, storage_health=storage.health, storage_denial=storage.denial
         )

@@ -27,7 +27,7 @@ _ODD_SPACES = {"\xa0": "a no-break space", "\u3000": "an ideographic space"}
 _MISPLACED = re.compile(r"(?: |- )*(?:[\w.-]+:|-)?([\xa0\u3000])")
 """An odd space where YAML needs a common one. YAML takes it for a letter, and often fails only at the next line."""
 
-PASTED_KEY = "contains a private key, which does not belong here"
+PASTED_KEY = "contains a private key, which does not belong in this setting: remove the key"
 
 Steps = tuple[str | int, ...]
 """The path to a value: keys and indexes from the top."""
@@ -100,7 +100,7 @@ def read_document(path: Path, flag: str) -> Document:
         return _parse(in_utf8(path.read_bytes()))
     except OSError as error:
         init = f"acme-manager-server init -{flag}={quote(str(path))}"
-        writer = "" if flag.startswith("client") else f", or have `{init}` write it"
+        writer = "" if flag.startswith("client") else f", or create the file with `{init}`"
         remedy = "" if isinstance(error, PermissionError) else f"; set the path with -{flag}{writer}"
         reason = f"{unreadable(error)}{remedy}"
     except UnicodeDecodeError as error:
@@ -111,7 +111,7 @@ def read_document(path: Path, flag: str) -> Document:
     except yaml.YAMLError:
         reason = "is not valid YAML: it contains non-printable characters"
     except RecursionError:
-        reason = "is nested too deeply"
+        reason = "is nested too deeply: check the indentation and brackets"
     raise ConfigInvalid(str(path), [Complaint("", reason)])
 
 
@@ -132,7 +132,10 @@ class _Loader(yaml.SafeLoader):
         try:
             return super().construct_object(node, deep)
         except (ValueError, TypeError, ArithmeticError, LookupError, AttributeError):
-            told = "a value looks like a date or a number but isn't one: correct it, or put a text in quotes"
+            told = (
+                "a value looks like a date or a number but is not valid: correct the value, or put it in quotes if "
+                "it is text"
+            )
             raise yaml.constructor.ConstructorError(None, None, told, node.start_mark) from None
 
     def construct_scalar(self, node: yaml.ScalarNode | yaml.MappingNode) -> Any:
@@ -165,7 +168,9 @@ class _Walk:
                 line = key.start_mark.line
                 if key.value in first:
                     where = f"first on line {first[key.value] + 1}, again on line {line + 1}"
-                    self.doubled.append(Complaint(dotted((*steps, key.value)), f"is given twice: {where}"))
+                    self.doubled.append(
+                        Complaint(dotted((*steps, key.value)), f"is set twice: {where}. Remove one of the two")
+                    )
                 first.setdefault(key.value, line)
                 self._note(steps, key.value, line, value)
 
@@ -181,16 +186,16 @@ def _without_values(error: yaml.MarkedYAMLError) -> str:
     said = ", ".join(filter(None, (error.context, error.problem)))
     mark = error.problem_mark or error.context_mark
     if repr("\t") in said:
-        said = "a tab where only spaces may be"
+        said = "a tab where only spaces are allowed"
     if repr("`") in said:
-        said = "a ` where no value may begin. If it is from ``` around a text in a chat, remove those lines"
+        said = "a value can't begin with `. If you pasted a code block, remove its ``` lines"
     where = f" (line {mark.line + 1}, column {mark.column + 1})" if mark else ""
     lines = mark.buffer.splitlines()[: mark.line + 1] if mark and mark.buffer else []
     for number, line in list(enumerate(lines, 1))[-2:]:
         if found := _MISPLACED.match(line):
-            said = f"{_ODD_SPACES[found[1]]} where only a common one may be"
+            said = f"{_ODD_SPACES[found[1]]} where only a normal space is allowed"
             where = f" (line {number}, column {found.end()})"
-    hint = "; if that is a placeholder, {{…}}, write the value itself" if "unhashable" in said else ""
+    hint = "; replace any placeholder {{…}} with the actual value" if "unhashable" in said else ""
     if re.search("alias|anchor|the tag|cannot start", said):
         hint = "; a value that begins with *, &, !, % or @ must be in quotes"
     return f"is not valid YAML: {re.sub(_QUOTED, lambda one: one[1] or '…', said)}{where}{hint}"

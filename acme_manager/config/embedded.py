@@ -22,9 +22,9 @@ CREDENTIAL = "storage-secret"
 SERVER_ROLE = "manager"
 SOCKET = "api.sock"
 NO_SECRET = (
-    f"is missing: a file with the secret of this storage (or set the variable {VARIABLE}, or systemd's credential "
-    f"{CREDENTIAL}, which only its service sees). For new storage, make one for all nodes, and keep a copy elsewhere: "
-    "openssl rand -base64 32"
+    f"is missing: set it to the file that contains the storage secret (or set the variable {VARIABLE}, or systemd's "
+    f"credential {CREDENTIAL}, which only the service can read). For new storage, generate one secret for all nodes, "
+    "and keep a backup copy: openssl rand -base64 32"
 )
 _FILES_BY_SYSTEMD = "CREDENTIALS_DIRECTORY"  # systemd.exec(5)
 _LENGTH = 32
@@ -56,7 +56,7 @@ class StorageSecret:
             return cls(content)
         value = from_base64(unwrapped(in_utf8(content).decode(errors="replace")))
         if len(value) != _LENGTH:
-            how = "copy them from another node, or for new storage: openssl rand -base64 32"
+            how = "copy the secret from another node, or generate a secret for new storage: openssl rand -base64 32"
             raise ValueError(f"must be 32 bytes, raw or in base64; {how}")
         return cls(value)
 
@@ -118,7 +118,7 @@ def find_secret(file: Path | None, environ: Mapping[str, str]) -> StorageSecret 
     """Return the secret from its only source; None if there is none. Raises ValueError, which names the sources."""
     found = dict(_sources(file, environ))
     if len(found) > 1:
-        raise ValueError(f"the secret has several sources, of which only one may be set: {', '.join(found)}")
+        raise ValueError(f"the storage secret is set in several places; keep only one of: {', '.join(found)}")
     for source, content in found.items():
         try:
             return StorageSecret.read(content if isinstance(content, bytes) else content.read_bytes())

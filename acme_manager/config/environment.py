@@ -34,7 +34,8 @@ def read_dns(environ: Mapping[str, str], complaints: list[Complaint]) -> DnsConf
         complaints.append(
             Complaint(
                 _PREFIX + "PROPAGATIONWAIT",
-                f"replaces every check: remove it, or both {_PREFIX}PROPAGATIONDISABLEANS and {_PREFIX}PROPAGATIONRNS",
+                "replaces the DNS propagation checks with a fixed delay: remove this variable, or remove both "
+                f"{_PREFIX}PROPAGATIONDISABLEANS and {_PREFIX}PROPAGATIONRNS",
             )
         )
     return DnsConfig(
@@ -84,7 +85,7 @@ def _vault_variable(name: str, environ: Mapping[str, str]) -> str:
 
 def _namespace(text: str) -> str:
     if not (text.isascii() and text.isprintable()):  # it is sent in a header
-        raise ValueError("must be a path of ASCII characters")
+        raise ValueError("must be a Vault namespace path with printable ASCII characters only")
     return text.strip("/")
 
 

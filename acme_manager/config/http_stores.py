@@ -16,6 +16,7 @@ import attrs
 from acme_manager.config import readers
 from acme_manager.config.address import split_server
 from acme_manager.config.readers import CertificateFile, Reader
+from acme_manager.domain.http_challenge import STORED_BUILTIN
 
 MEMCACHED_PORT = 11211
 AWS_REGION = "us-east-1"
@@ -57,7 +58,7 @@ class S3Config:
 
 HttpStoreConfig = WebrootConfig | MemcachedConfig | S3Config
 
-OWN = ("kvring", "tls-alpn-01")
+OWN = (STORED_BUILTIN, "tls-alpn-01")
 """What every node answers itself."""
 
 STORES: Mapping[str, type[HttpStoreConfig]] = {"webroot": WebrootConfig, "memcached": MemcachedConfig, "s3": S3Config}

@@ -61,7 +61,10 @@ def load(
     common = reading.section(("common",), top.get("common"), Common, check)
     listed = top.get("issuer")
     if listed is None or listed == {}:
-        reading.complain(("issuer",), "is empty: configure at least one CA in it, like letsencrypt")
+        reading.complain(
+            ("issuer",),
+            "is empty: configure at least one CA in this section, for example letsencrypt with its 'ca_dir_url'",
+        )
     others = listed if isinstance(listed, dict) else {}
     issuers = _named(reading, "issuer", listed, IssuerConfig, lambda name, raw: _check_issuer(name, raw, others))
     unused: list[Complaint] = []
@@ -110,7 +113,10 @@ def _storage(
         vault = reading.section(("storage", "vault"), address, VaultConfig, partial(_waits, section=VaultConfig))
         return vault and with_vault_variables(vault, environ, reading.complaints, unused), None
     if storage.get("vault") is not None:
-        reading.complain(("storage", "embedded"), "can't be used together with 'vault': remove the one without data")
+        reading.complain(
+            ("storage", "embedded"),
+            "can't be used together with 'storage.vault': keep the section that holds your data, and remove the other",
+        )
     embedded = reading.section(("storage", "embedded"), storage["embedded"], EmbeddedConfig, lambda _: ())
     if embedded is None:
         return None, None
@@ -241,11 +247,11 @@ class Sources:
             # The usual name beside the configuration: `init` writes that file once there is a variable.
             usual = self.config_path.with_name(Flags().env_config_path)
             if self.env_path not in {None, Path(usual.name), usual}:
-                yield Complaint(str(self.env_path), "does not exist; it is specified with -env-config-path")
+                yield Complaint(str(self.env_path), "does not exist: create the file, or correct -env-config-path")
             return
         for name, unset in file.unset:
-            what = f"refers to ${unset}, which is not set above it, so that part is left out"
-            yield Complaint(name, f"{what}: write \\$ for a $ that belongs to the value")
+            what = f"refers to ${unset}, which is not defined earlier in the file and expands to nothing"
+            yield Complaint(name, f"{what}: write \\$ for a literal $")
         for name, value in file.items():
             if in_curly_quotes(value):
                 yield Complaint(name, "is in typographic quotes, which become part of the value: use ' or \"")
@@ -264,7 +270,13 @@ def _check_common(raw: dict[Any, Any], *, allow_unverified_plugins: bool, strict
     yield from _api_keys(raw)
     for index, key in _entries(raw, "ring_keys"):
         if isinstance(key, str) and key != PLAINTEXT and len(from_base64(key)) not in {16, 24, 32}:  # for AES
-            yield ("ring_keys", index), "must be 16, 24 or 32 bytes in base64, on all nodes: openssl rand -base64 32"
+            yield (
+                ("ring_keys", index),
+                (
+                    "must be 16, 24 or 32 bytes in base64, the same on all nodes. Generate a key with: openssl rand "
+                    "-base64 32"
+                ),
+            )
     for steps, message in plugins.check(raw.get("plugins"), allow_unverified=allow_unverified_plugins, files=strict):
         yield ("plugins", *steps), message
     for section, what in (("plugins", "plugin"), ("notifications", "receiver")):
@@ -290,15 +302,24 @@ def _api_keys(raw: dict[Any, Any]) -> Iterator[Problem]:
             and isinstance(full, str)
             and hashed.lower() == full.lower()
         ):
-            yield ("api_keys", index, "read_only"), "contradicts 'api_key_hash', which has this key: remove one of them"
+            yield (
+                ("api_keys", index, "read_only"),
+                (
+                    "conflicts with 'api_key_hash', which gives the same key full access: remove the key from one of "
+                    "the two settings"
+                ),
+            )
         if isinstance(hashed, str) and hashed and (first := known.setdefault(hashed.lower(), index)) != index:
-            what = f"is that of entry {first + 1}, and has to be that of another key: printf %s KEY | sha256sum"
+            what = (
+                f"is the same as in entry {first + 1}: give each entry its own API key, and hash it with: printf %s "
+                "KEY | sha256sum"
+            )
             yield ("api_keys", index, "hash"), what
 
 
 _SPECIFIED_BY = {
     ACME: ("ca_dir_url", "the URL of the CA's ACME directory"),
-    VAULT_PKI: ("role", "the role of the PKI engine that signs"),
+    VAULT_PKI: ("role", "the name of the PKI engine's role that signs the certificates"),
 }
 
 
@@ -309,7 +330,7 @@ def _kind_of_ca(raw: dict[Any, Any]) -> Iterator[Problem]:
         if chosen and not raw.get(key):
             yield (key,), f"is missing: {what}"
         elif not chosen and raw.get(key):
-            yield (key,), f"is only for 'type: {kind}'"
+            yield (key,), f"is only valid with 'type: {kind}': remove this setting, or change the issuer's type"
 
 
 def _check_issuer(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iterator[Problem]:
@@ -324,7 +345,13 @@ def _check_issuer(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iter
         yield ("default_days",), f"must not exceed 'max_days' ({max_days})"
     store = raw.get("http_challenge")
     if isinstance(store, str) and store in NEEDED and not raw.get("http_challenge_config"):
-        yield ("http_challenge_config",), f"is missing: '{store}' needs '{NEEDED[store]}' (http-01 in the manual)"
+        yield (
+            ("http_challenge_config",),
+            (
+                f"is missing: http_challenge '{store}' requires '{NEEDED[store]}' in this setting "
+                "(see http-01.md in the manual)"
+            ),
+        )
     if readers.is_true(raw.get("eab")):
         for key in ("kid", "hmac"):
             if raw.get(key) in (None, ""):
@@ -339,7 +366,10 @@ def _check_fallback(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> It
         elif isinstance(other, str) and other not in named:
             yield ("fallback", index), _no_issuer(other, [one for one in named if one != name])
         elif isinstance(other, str) and _is_restricted(named[other]) and not _is_restricted(raw):
-            problem = f"'{other}' is restricted, but everybody who may use '{name}' would get certificates from it"
+            problem = (
+                f"'{other}' is restricted, but as a fallback it would issue certificates to everyone who may use "
+                f"'{name}'"
+            )
             yield ("fallback", index), f"{problem}: remove this fallback, or set 'restricted: true' for '{name}' too"
 
 
@@ -354,7 +384,7 @@ def _check_dns_credentials(name: str, raw: dict[Any, Any]) -> Iterator[Problem]:
     env, env_from = raw.get("env"), raw.get("env_from")
     if isinstance(env, dict) and isinstance(env_from, dict):
         for variable in sorted(env.keys() & env_from.keys(), key=str):
-            yield ("env_from", variable), "is also set in 'env'; remove one of them"
+            yield ("env_from", variable), "is also set in 'env': set the variable in either 'env' or 'env_from'"
     if not (env or env_from or raw.get("vault")):
         yield (), "has no variables: set them in 'env' or 'env_from'"
 
@@ -366,7 +396,7 @@ def _check_dns_zone(name: str, raw: dict[Any, Any]) -> Iterator[Problem]:
     except ValueError as error:
         yield (), str(error)
     if raw.get("wait") and raw.get("check"):
-        yield ("wait",), "replaces every check: remove either 'wait' or 'check'"
+        yield ("wait",), "replaces the DNS propagation check with a fixed delay: remove either 'wait' or 'check'"
 
 
 def _check_ui(raw: dict[Any, Any]) -> Iterator[Problem]:
@@ -375,7 +405,13 @@ def _check_ui(raw: dict[Any, Any]) -> Iterator[Problem]:
     if not isinstance(oidc, dict):
         return
     if not raw.get("external_url"):
-        yield ("external_url",), "is missing: the URL of this server in browsers, which the provider redirects users to"
+        yield (
+            ("external_url",),
+            (
+                "is missing: single sign-on requires the URL at which browsers reach this server, like "
+                "https://acme.example.com"
+            ),
+        )
     if not any(oidc.get(key) for key in ("admin_groups", "auditor_groups", "owners", "own_username_scope")):
         yield ("oidc",), "grants access to nobody: set 'admin_groups', 'owners' or 'own_username_scope'"
 
@@ -392,11 +428,20 @@ def _check_tls(raw: dict[Any, Any], issuers: Collection[Any]) -> Iterator[Proble
     files = {key: raw.get(key) for key in ("cert_file", "key_file")}
     for key, other in (("cert_file", "key_file"), ("key_file", "cert_file")):
         if files[other] and not files[key]:
-            yield (key,), f"is missing: it belongs to '{other}'"
+            yield (key,), f"is missing: '{other}' requires '{key}'"
     if raw.get("names") and any(files.values()):
-        yield ("names",), "have the server order a certificate: remove them, or 'cert_file' and 'key_file'"
+        yield (
+            ("names",),
+            (
+                "can't be used together with 'cert_file' and 'key_file': keep 'names' to have the server order its own "
+                "certificate, or keep the files to use your certificate"
+            ),
+        )
     if raw.get("names") and not raw.get("secret"):
-        yield ("secret",), f"{NO_SECRET}. From then on, requests need https, or 'allow_plain_http: true'"
+        yield (
+            ("secret",),
+            f"{NO_SECRET}. With a secret, the API accepts only https, unless you set 'allow_plain_http: true'",
+        )
     yield from _unknown_issuers(raw, ("issuer",), issuers)
 
 

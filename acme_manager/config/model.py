@@ -38,6 +38,7 @@ from acme_manager.config.readers import (
 )
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.encoded import from_base64
+from acme_manager.domain.http_challenge import stored_name
 from acme_manager.domain.limits import Limits, preset_for
 from acme_manager.domain.names import bare_name, parse_identifier
 from acme_manager.errors import Complaint, InvalidRequest
@@ -102,7 +103,7 @@ def zone_name(text: str) -> str:
     except InvalidRequest:
         identifier = None
     if identifier is None or identifier.wildcard or identifier.type.value != "dns":
-        raise ValueError("must be the name of a zone, like example.com")
+        raise ValueError("must be the name of a DNS zone, like example.com")
     return identifier.value
 
 
@@ -139,7 +140,7 @@ def read_source(value: Any) -> SecretSource:
     raise ValueError(_SOURCE)
 
 
-DNS_REMEDIES = {"provider": "the DNS provider that these variables are for, as in dns_challenge"}
+DNS_REMEDIES = {"provider": "the name of the DNS provider that these credentials are for, like cloudflare"}
 NOT_IN_FILE = {DnsCredentials: {"name"}, DnsZone: {"name"}}
 
 
@@ -219,7 +220,7 @@ class IssuerConfig:
     kid: Bare = ""
     hmac: Annotated[str, readers.base64url] = attrs.field(default="", repr=False)
     dns_challenge: str = ""
-    http_challenge: str = ""
+    http_challenge: str = attrs.field(default="", converter=stored_name)
     http_challenge_config: HttpStoreConfig | None = None  # docs/http-01.md; None if nothing needs to be configured
     overall_request_limit: Count = 0  # most requests per second to this CA; 0: as many as it takes
     certificate_timeout: Timeout = 30.0  # how long to wait for the certificate once the order is finalized
@@ -380,11 +381,11 @@ def _to(value: Any) -> str | SecretSource:
 
 
 RECEIVER_REMEDIES = {
-    "to": "an Apprise URL like mailtos://…, or where it is stored: env:NAME, file:/PATH or vault:PATH#FIELD"
+    "to": "an Apprise URL like mailtos://…, or a reference to the URL: env:NAME, file:/PATH or vault:PATH#FIELD"
 }
 
 
-_A_SECRET = "32 bytes in base64, the same on every node, as `openssl rand -base64 32` makes them"  # noqa: S105 words
+_A_SECRET = "32 random bytes in base64, the same on every node (generate them with `openssl rand -base64 32`)"  # noqa: S105 words
 NO_SECRET = f"is missing: {_A_SECRET}"
 _SECRET_LENGTH = 32  # bytes
 
@@ -478,5 +479,5 @@ class Config:
             return None
         return Complaint(
             "common.api_keys",
-            "is missing: nobody can log in as an administrator. `acme-manager-server api-key` makes a key",
+            "is missing: nobody can log in as an administrator. Create an API key with `acme-manager-server api-key`",
         )

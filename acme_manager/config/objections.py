@@ -28,6 +28,7 @@ from acme_manager.config.model import CONTACT, Common, Config, IssuerConfig, Rec
 from acme_manager.config.schema import Problem
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.certificate import OWNER, RESERVED
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.errors import Complaint
 from acme_manager.proxies import is_loopback
@@ -44,8 +45,12 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
     yield from typed(document)
     for name, issuer in config.issuers.items():
         if not all(all(address.partition("@")[::2]) for address in issuer.contacts):
-            yield ("issuer", name, "contact"), "must be an e-mail address: CAs refuse an account with anything else"
-        if issuer.http_challenge and issuer.http_challenge not in (known := (*OWN, *STORES)):
+            yield (
+                ("issuer", name, "contact"),
+                "must be an e-mail address, like admin@example.com: CAs reject other contacts",
+            )
+        if issuer.http_challenge and issuer.http_challenge not in (*OWN, *STORES):
+            known = [*map(display_name, OWN), *STORES]
             near = did_you_mean(issuer.http_challenge, known)
             yield ("issuer", name, "http_challenge"), f"must be one of {', '.join(known)}{near}"
     groups = config.ui.oidc.owners if config.ui.oidc else ()
@@ -57,7 +62,7 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
     limits += [("dns_credentials", name, "owners") for name in config.dns_credentials]
     for *steps, key in limits:
         if not reduce(getitem, steps, document.content).get(key, True):
-            yield (*steps, key), "is empty, which limits nothing: write for what or whom it is, or remove this line"
+            yield (*steps, key), "is empty, which means no restriction: add at least one entry, or remove this line"
     yield from _unreadable(trusted_files(config.issuers, config.ui))
     yield from _of_files(document, config.common)
     yield from _of_receivers(config.common.notifications)
@@ -65,7 +70,10 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
     if config.embedded and config.embedded.secret is None:
         yield ("storage", "embedded", "secret_file"), NO_SECRET
     if config.embedded and config.embedded.previous_secret_file and not config.embedded.previous_secret:
-        told = "names a file that is gone: remove this line, unless the storage secret is being changed"
+        told = (
+            "names a file that does not exist: remove this line, or restore the file if you are still rotating the "
+            "storage secret"
+        )
         yield ("storage", "embedded", "previous_secret_file"), told
 
 
@@ -77,7 +85,7 @@ def _of_files(document: Document, common: Common) -> Iterator[Problem]:
             yield ("common", key), trouble
     for number, plugin in enumerate(common.plugins):
         if not plugin.checksum and document.content["common"]["plugins"][number].get("checksum") == 0:
-            told = "is 0, so nobody notices a change of the program: write its SHA-256 here (sha256sum FILE)"
+            told = "is 0, so the plugin's file is not verified: set the file's SHA-256 here (sha256sum FILE)"
             yield ("common", "plugins", number, "checksum"), told
 
 
@@ -85,11 +93,17 @@ def _of_receivers(receivers: Iterable[Receiver]) -> Iterator[Problem]:
     """Yield objections to addresses with a password that need not travel with TLS."""
     for number, receiver in enumerate(receivers):
         if receiver.teams and isinstance(receiver.to, str) and "://" in receiver.to and CONTACT not in receiver.to:
-            yield ("common", "notifications", number, "to"), f"must have {CONTACT} where each team's address belongs"
+            yield (
+                ("common", "notifications", number, "to"),
+                f"must contain the placeholder {CONTACT}, which is replaced with each team's contact address",
+            )
         found = _MAIL_IN_CLEAR.match(receiver.to) if isinstance(receiver.to, str) else None
         if found and not is_loopback(found[1]):
-            risk = "must begin with mailtos://, or anybody on the way to the mail server may read the password"
-            yield ("common", "notifications", number, "to"), f"{risk}. If nobody can, add ?mode=insecure (or &mode=…)"
+            risk = "must begin with mailtos://, because the mail password can be intercepted without TLS"
+            yield (
+                ("common", "notifications", number, "to"),
+                f"{risk}. On a trusted network, you can add ?mode=insecure (or &mode=insecure) instead",
+            )
 
 
 def of_vault(vault: VaultConfig) -> Iterator[Problem]:
@@ -98,8 +112,11 @@ def of_vault(vault: VaultConfig) -> Iterator[Problem]:
         yield from _unreadable([(("storage", "vault", "ca_file"), vault.ca_file)])
     url = urlsplit(vault.url)
     if url.scheme == "http" and not is_loopback(url.hostname or "") and not vault.allow_plain_http:
-        risk = "must be an https URL: anybody on the way to Vault can read tokens and private keys"
-        yield ("storage", "vault", "url"), f"{risk}. If nobody can, set 'allow_plain_http: true' beside it"
+        risk = "must be an https URL: without TLS, tokens and private keys can be intercepted"
+        yield (
+            ("storage", "vault", "url"),
+            f"{risk}. On a trusted network, you can set 'allow_plain_http: true' in storage.vault instead",
+        )
 
 
 def trusted_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> Iterator[tuple[Steps, Path]]:
@@ -126,10 +143,16 @@ def typed(document: Document) -> Iterator[Problem]:
             yield steps, "is in typographic quotes, which become part of the value: use ' or \""
         for_shell = str(steps[-1]).endswith("_cmd_run") and "${" in value  # without one, the agent objects itself
         if _PLACEHOLDER.fullmatch(value) and not for_shell:
-            yield steps, "has a placeholder, ${…} or {{…}}, which is not replaced here: write the value itself"
+            yield (
+                steps,
+                (
+                    "is a placeholder, ${…} or {{…}}, but placeholders are not expanded in this file: write the actual "
+                    "value"
+                ),
+            )
     for steps, written in document.numbers.items():
         if re.fullmatch("[-+]?0[0-7_]*[1-7][0-7_]*", written) and not str(steps[-1]).endswith("_perm"):
-            yield steps, "begins with 0, so YAML reads it as an octal number: write it without 0 in front"
+            yield steps, "begins with 0, so YAML reads it as an octal number: remove the leading 0"
 
 
 def in_curly_quotes(value: str) -> bool:
@@ -140,9 +163,13 @@ def in_curly_quotes(value: str) -> bool:
 def unexpanded(folder: Path) -> str:
     """Return what is wrong with a path that only a shell would understand; empty: nothing."""
     if str(folder).startswith("~"):
-        what = "is a folder with the name '~', which earlier versions created"
-        return f"{what}: write the whole path, {folder.absolute()}"
-    return "has a '$': variables are not replaced here, write the whole path" if "$" in str(folder) else ""
+        what = "refers to a directory literally named '~', which an earlier version created"
+        return f"{what}: write the absolute path, {folder.absolute()}"
+    return (
+        "contains '$', but variables are not expanded in this setting: write the absolute path"
+        if "$" in str(folder)
+        else ""
+    )
 
 
 def texts_in(value: Any, steps: Steps = ()) -> Iterator[tuple[Steps, str]]:
@@ -168,7 +195,7 @@ def exposed(files: Iterable[Path | None], service: str = "") -> Iterator[Complai
     """
     for file in dict.fromkeys(one for one in files if one is not None):
         if is_open(file):
-            told = f"has secrets, and every user of this host can read it: {_remedy(file, service)}"
+            told = f"contains secrets, but every user of this host can read it. Run: {_remedy(file, service)}"
             yield Complaint(str(file), told)
 
 

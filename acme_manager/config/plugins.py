@@ -59,7 +59,10 @@ def _limits(value: Any) -> Mapping[str, int]:
         except ValueError as error:
             raise ValueError(f"has '{name}', which {error}") from None
         if os.geteuid() != 0 and most > (_hard(name) or most):
-            raise ValueError(f"has '{name}' above {_hard(name)}, this server's own limit; only root may raise it")
+            raise ValueError(
+                f"has '{name}' above {_hard(name)}, the hard limit of the server process: lower the value, or raise "
+                "the server's own limit"
+            )
     return dict(value)
 
 
@@ -79,7 +82,10 @@ def check(raw: Any, *, allow_unverified: bool, files: bool = True) -> Iterator[t
         for step, message in _check_file(path, plugin.get("checksum"), allow_unverified):
             yield (index, step), message
         if files and isinstance(user := plugin.get("user"), str) and user and not _is_user(user.strip()):
-            yield (index, "user"), "must be the name of a user on this host; leave it out for the server's own"
+            yield (
+                (index, "user"),
+                "must be the name of a user on this host; omit it to run the plugin as the server's user",
+            )
 
 
 def _is_user(name: str) -> bool:
@@ -93,7 +99,10 @@ def _check_file(path: Any, checksum: Any, allow_unverified: bool) -> Iterator[tu
     if not verified and not allow_unverified:
         yield (
             "checksum",
-            "is missing: the SHA-256 of the file in hex (sha256sum FILE); -allow-unverified-plugins makes it optional",
+            (
+                "is missing: set the SHA-256 of the plugin's file in hex (sha256sum FILE), or start the server with "
+                "-allow-unverified-plugins"
+            ),
         )
     if not isinstance(path, str) or not path or "\0" in path:
         return  # reported when the value is parsed
@@ -110,7 +119,10 @@ def _check_file(path: Any, checksum: Any, allow_unverified: bool) -> Iterator[tu
         if verified and readers.checksum(checksum) != found:
             yield (
                 "checksum",
-                f"does not match the file, whose SHA-256 is {found}: if nobody has tampered with it, put that here",
+                (
+                    f"does not match the plugin's file, whose SHA-256 is {found}: if you trust the changed file, set "
+                    "'checksum' to this value"
+                ),
             )
     except ValueError:
         return  # likewise

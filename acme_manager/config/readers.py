@@ -150,7 +150,7 @@ def go_duration(value: Any) -> float:
     """Read a Go duration above zero, and return it in seconds."""
     duration = parse_go_duration(text(value))
     if duration <= 0:
-        raise ValueError("must be a duration above zero, like 1h, 30m or 90s")
+        raise ValueError("must be a positive duration, like 1h, 30m or 90s")
     return duration
 
 

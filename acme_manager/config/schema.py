@@ -60,18 +60,18 @@ _NOT_IN_FILE: dict[type, set[str]] = {
 }
 _NEEDED = {
     "hash": "the SHA-256 of the API key as 64 hex digits: printf %s KEY | sha256sum",
-    "purpose": "whose key it is, or what for, like 'Anna, laptop'",
+    "purpose": "the holder or purpose of the API key, like 'Anna, laptop'",
     "name": "a unique name",
     "path": "the absolute path of the program",
     **http_stores.REMEDIES,
     **RECEIVER_REMEDIES,
-    "preset": f"the limits to start from, one of {', '.join(PRESETS)}",
+    "preset": f"the preset whose rate limits you want to adjust, one of {', '.join(PRESETS)}",
     **DNS_REMEDIES,
     "url": "the URL of Vault or OpenBao",
     "role_id": "the role ID of the AppRole",
     "secret_id": "a secret ID of the AppRole",
     "secret_engine": "the mount path of a KV version 2 engine, like secret",
-    "certificate_prefix": "the path of the certificates in the engine, like certificates",
+    "certificate_prefix": "the path in the KV engine under which certificates are stored, like certificates",
     **ui.REMEDIES,
 }
 
@@ -124,7 +124,7 @@ def misspelt(env: Iterable[str], known: Iterable[str]) -> str:
     given, possible = set(env), set(known)
     for name, meant in product(sorted(given - possible), sorted(possible - given)):
         if _are_alike(name.split("_"), meant.split("_")):
-            return f"does not know {name} in 'env'; did you mean {meant}?"
+            return f"has the unknown variable {name} in 'env'; did you mean {meant}?"
     return ""
 
 

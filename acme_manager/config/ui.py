@@ -64,7 +64,7 @@ def _external_url(value: Any) -> str:
 def _issuer_url(value: Any) -> str:
     url = str(readers.https_url(value))
     if urlsplit(url).query or urlsplit(url).fragment:
-        raise ValueError("must be the provider's issuer URL, which has neither '?' nor '#'")
+        raise ValueError("must be the identity provider's issuer URL, without '?' and '#'")
     return url
 
 
@@ -78,7 +78,7 @@ def _duration(value: Any) -> float:
 def _oidc_scopes(value: Any) -> tuple[str, ...]:
     scopes = readers.texts(value)
     if _OPENID not in scopes:
-        raise ValueError(f"must include '{_OPENID}': without it the provider does not say who logs in")
+        raise ValueError(f"must include '{_OPENID}': without this scope, the identity provider sends no ID token")
     return scopes
 
 
@@ -105,12 +105,12 @@ def _owner(value: Any) -> str:
 def _names(value: Any) -> tuple[str, ...]:
     names = bare_patterns(readers.texts(value))
     if not names:
-        raise ValueError("must have at least one pattern; leave it out for all names")
+        raise ValueError("must have at least one domain pattern; omit the setting to allow all domains")
     for one in names:
         try:
             check_name_pattern(one, "names")
         except InvalidRequest as error:
-            raise ValueError(f"must be patterns for names: {error}") from None
+            raise ValueError(f"must be domain patterns, like *.example.com: {error}") from None
     return names
 
 
@@ -121,14 +121,14 @@ OWNER_READERS: Mapping[str, Reader] = {
     "names": _names,
 }
 REMEDIES = {
-    "issuer_url": "the provider's issuer URL, like https://login.example.com/realms/main",
-    "client_id": "the ID under which this server is registered with the provider",
-    "group": "the name of a group at the provider",
-    "owner": "the owner that the group maps to: the username of its tokens",
-    "scope": f"what the group's members may do, any of {', '.join(Scope)}",
+    "issuer_url": "the identity provider's issuer URL, like https://login.example.com/realms/main",
+    "client_id": "the client ID under which this server is registered with the identity provider",
+    "group": "the name of a group at the identity provider",
+    "owner": "the certificate owner that the group's members act as (the 'username' of that owner's tokens)",
+    "scope": f"the permissions of the group's members, any of {', '.join(Scope)}",
 }
 
-_ASK_FOR_GROUP = "Ask the people who run this server for a group that maps to an owner (ui.oidc.owners)."
+_ASK_FOR_GROUP = "Ask an ACME Manager administrator for access through a group that is listed in ui.oidc.owners."
 
 
 def rights_of(identity: Identity, grants: OidcConfig, teams: Mapping[str, Team]) -> LoginRights:
@@ -154,23 +154,28 @@ def rights_of(identity: Identity, grants: OidcConfig, teams: Mapping[str, Team])
         return LoginRights(owner=identity.username, scope=grants.own_username_scope)
     mapped = [*(one.group for one in grants.owners), *(group for one in teams.values() for group in one.groups)]
     known = ", ".join(dict.fromkeys([*grants.admin_groups, *grants.auditor_groups, *mapped]))
-    why = f": the provider sends none in the claim '{grants.groups_claim}'"
-    other = "to send your groups to this application"
+    why = f": the identity provider sent no groups in the claim '{grants.groups_claim}'"
+    other = "to include your groups in that claim"
     if identity.groups:
         why = f", but in {listed(identity.groups)}"
-        other = "the people who run this server to allow one of your groups (ui.oidc.owners)"
+        other = "an ACME Manager administrator to allow one of your groups (ui.oidc.owners)"
     raise LoginDenied(
-        f"'{identity.username}' is not in any of the groups that may log in here ({known}){why}. Ask the people who "
-        f"run the provider to add you to one, or {other}."
+        f"'{identity.username}' is not in any of the groups that may log in here ({known}){why}. Ask the "
+        f"administrator of your identity provider to add you to an allowed group, or {other}."
     )
 
 
 def _check_username(username: str, grants: OidcConfig, teams: Mapping[str, Team]) -> None:
     """Raise LoginDenied for a username that a group maps to, or an invalid one: people may be able to choose theirs."""
     if complaint := owner_complaint(username):
-        raise LoginDenied(f"{username!r} can't be an owner of certificates: it {complaint}. {_ASK_FOR_GROUP}")
+        raise LoginDenied(
+            f"The username {username!r} can't be an owner of certificates: it {complaint}. {_ASK_FOR_GROUP}"
+        )
     if username == OWNER:
-        raise LoginDenied(f"'{username}' is the name of this server's own certificates. {_ASK_FOR_GROUP}")
+        raise LoginDenied(f"The username '{username}' is reserved for this server's own certificates. {_ASK_FOR_GROUP}")
     groups = [*(one.group for one in grants.owners if one.owner == username), *teams.get(username, Team()).groups]
     if groups:
-        raise LoginDenied(f"'{username}' stands for the group '{groups[0]}', and you are not in it. {_ASK_FOR_GROUP}")
+        raise LoginDenied(
+            f"The username '{username}' is reserved for the group '{groups[0]}', and you are not a member. "
+            f"{_ASK_FOR_GROUP}"
+        )

@@ -99,7 +99,10 @@ def wait(limits: Limits, ledger: Ledger, wanted: WantedOrder, at: datetime) -> t
     for bucket in asked:
         paused = paused_until(ledger, bucket, at) - at
         if paused > longest:
-            longest, reason = paused, f"the CA told us to wait{f' ({bucket.shown})' if bucket.about else ''}"
+            longest, reason = (
+                paused,
+                f"the CA asked this server to wait before ordering again{f' ({bucket.shown})' if bucket.about else ''}",
+            )
     return longest, reason
 
 
@@ -132,7 +135,7 @@ def time_for(
     limits: Limits, ledger: Ledger, orders: Mapping[Bucket, int], at: datetime, *, patient: bool = True
 ) -> tuple[timedelta, str]:
     """Return how long until a CA has accepted the last of many orders, given by bucket, and the reason."""
-    longest, reason = paused_until(ledger, ACCOUNT, at) - at, "the CA told us to wait"
+    longest, reason = paused_until(ledger, ACCOUNT, at) - at, "the CA asked this server to wait before ordering again"
     for bucket, count in orders.items():
         limit = limits.of(bucket.kind)
         if limit is not None:

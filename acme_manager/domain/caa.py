@@ -97,7 +97,7 @@ def evaluate(found: CaaSet, asker: Asker, *, wildcard: bool = False) -> CaaVerdi
     if meant.allowed == exact.allowed:
         return exact
     refusal = exact if meant.allowed else meant
-    return msgspec.structs.replace(refusal, allowed=None, why=f"{refusal.why}, as some CAs read it")
+    return msgspec.structs.replace(refusal, allowed=None, why=f"{refusal.why} (CAs differ in how they interpret this)")
 
 
 def _evaluate(found: CaaSet, asker: Asker, *, wildcard: bool, exact: bool) -> CaaVerdict:
@@ -114,8 +114,13 @@ def _evaluate(found: CaaSet, asker: Asker, *, wildcard: bool, exact: bool) -> Ca
         return CaaVerdict(allowed=True, why=f"the CAA records at {found.at} do not restrict which CAs may issue")
     if not asker.identities:
         there = ", ".join(f"CAA {one}" for one in restricting)
-        why = f"{there} at {found.at}; the CA's directory does not say which name it uses there"
-        remedy = "a public CA documents it: add a record with that unless there is one; most private CAs need none"
+        why = (
+            f"{there} at {found.at} can't be checked, because the CA's ACME directory does not list its CAA identifier"
+        )
+        remedy = (
+            "look up the CAA identifier in the CA's documentation, and add a CAA record for it if none exists; most "
+            "private CAs ignore CAA"
+        )
         return CaaVerdict(allowed=None, why=why, remedy=remedy)
     refusals = []
     for record in restricting:
@@ -140,11 +145,11 @@ def _refusal(record: CaaRecord, asker: Asker, *, exact: bool) -> str:
     if len(accounts) > 1 or len(methods) > 1:
         return "has a duplicate parameter, so it allows no CA"
     if accounts and (not asker.account or accounts[0] != asker.account):
-        return f"is for a different account than ours ({asker.account or 'its URL is not known yet'})"
+        return f"is for a different ACME account than this server's ({asker.account or 'its URL is not known yet'})"
     if methods and not _METHODS.fullmatch(methods[0]):
         return "has malformed 'validationmethods', so it allows no CA"
     if methods and asker.method not in methods[0].split(","):
-        return f"does not allow the method {asker.method or 'that would be used'}"
+        return f"does not allow the validation method {asker.method or 'that would be used'}"
     return ""
 
 

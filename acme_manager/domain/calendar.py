@@ -80,9 +80,9 @@ class Calendar(msgspec.Struct, frozen=True):
         local = at.astimezone(self.zone)
         frozen = next((one for one in self.freezes if one.holds(local)), None)
         if frozen is not None:
-            return f"the freeze '{frozen.text}' ({self.zone})"
+            return f"the renewal freeze '{frozen.text}' ({self.zone})"
         if self.windows and not any(one.holds(local) for one in self.windows):
-            return f"the allowed times {', '.join(repr(one.text) for one in self.windows)} ({self.zone})"
+            return f"the renewal windows {', '.join(repr(one.text) for one in self.windows)} ({self.zone})"
         return None
 
     def next_allowed(self, at: datetime, until: datetime) -> Opening | None:
@@ -153,7 +153,9 @@ def _minutes(*digits: str) -> tuple[int, int]:
     hour, minute, end_hour, end_minute = map(int, digits)
     start, end = hour * 60 + minute, end_hour * 60 + end_minute
     if start >= _MINUTES or end > _MINUTES or start == end:
-        raise ValueError("has invalid hours: start from 00:00 to 23:59, and end at another time, up to 24:00")
+        raise ValueError(
+            "has invalid hours: the start must be 00:00 to 23:59, and the end a different time up to 24:00"
+        )
     return start, end
 
 

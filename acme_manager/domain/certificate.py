@@ -18,6 +18,7 @@ import attrs
 import msgspec
 from msgspec.structs import fields, force_setattr, replace
 
+from acme_manager.domain.http_challenge import stored_name
 from acme_manager.domain.names import Identifier, bare_name, bare_names, is_plain, parse_identifier, parse_san
 from acme_manager.domain.pasted import csr_as_sent, holds_private_key, without_private_keys
 from acme_manager.domain.patterns import ending_of, matches, outside
@@ -29,7 +30,7 @@ from acme_manager.errors import InvalidRequest
 OWNER = "acme-server"
 API = "api.tls"  # the name of the certificate for the API, whatever domains it has
 NOBODY = "0" * 64  # no secret has this hash: whoever acts without a token, and may change the server's own certificates
-RESERVED = "is the name of this server's own certificates: choose a different one"
+RESERVED = "is reserved for this server's own certificates: choose a different name"
 
 
 def name_for(host: str) -> str:
@@ -211,7 +212,7 @@ class CertificateParams:
     days: int = 0
     renewal_days: str = ""  # N or MIN-MAX
     dns_challenge: str = ""
-    http_challenge: str = ""
+    http_challenge: str = attrs.field(default="", converter=stored_name)
     revoke: bool = False  # PUT: revoke the old certificate once the new one is stored
     reason: str = ""  # for the revocation: a code of RFC 5280, by number or name; empty: superseded
     labels: str = text(LABELS)  # k=v,k2=v2
@@ -254,7 +255,7 @@ FIELDS = (
     Field("domain", "Domain", Change.MEANING, _EVERYWHERE),
     Field("issuer", "Issuer", Change.ORDER, _EVERYWHERE),
     Field("name", "Name", Change.REQUEST, _EVERYWHERE),
-    Field("san", "Other names", Change.MEANING, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
+    Field("san", "Alternative names (SANs)", Change.MEANING, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
     Field("bundle", "Bundle", Change.ORDER, Use.COLUMN),
     Field("days", "Requested lifetime", Change.ORDER, Use.COLUMN),
     Field("renewal_days", "Renew before expiry", Change.EDIT, Use.COLUMN),
@@ -262,7 +263,7 @@ FIELDS = (
     Field("http_challenge", "HTTP challenge", Change.ORDER),
     Field("csr", "CSR", Change.ORDER),
     Field("key_type", "Key type", Change.MEANING, Use.COLUMN),
-    Field("reuse_key", "Keep the key at renewals", Change.EDIT),
+    Field("reuse_key", "Reuse the key on renewal", Change.EDIT),
     Field("labels", "Labels", Change.EDIT, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
     Field("profile", "Profile", Change.ORDER, Use.COLUMN),
     Field("owner", "Owner", Change.NOBODY, Use.COLUMN | Use.SEARCH),

@@ -87,7 +87,13 @@ def judge(
     """
     stranger = next((version for version in history if version.foreign), None)
     if stranger is not None:
-        return [Decision(CleanupAction.SKIP, 0, f"contains foreign data: version {stranger.number} {stranger.foreign}")]
+        return [
+            Decision(
+                CleanupAction.SKIP,
+                0,
+                f"contains data that ACME Manager did not write: version {stranger.number} {stranger.foreign}",
+            )
+        ]
     present = [version for version in history if not version.destroyed]
     if history and not present:
         return [Decision(CleanupAction.PURGE, 0, "all its versions are destroyed")]
@@ -127,7 +133,10 @@ def _unread(version: Version, bound: timedelta, now: datetime) -> Decision:
     """Decide about a deleted version, of which only the creation time is known."""
     until = version.created + bound
     if until > now:
-        return _keep(version, f"deleted; its unreadable certificate is assumed to be valid until {_text(until)}")
+        return _keep(
+            version,
+            f"deleted, so its expiry date can't be read; the certificate is assumed to be valid until {_text(until)}",
+        )
     return Decision(
         CleanupAction.DESTROY,
         version.number,
@@ -169,7 +178,10 @@ def _replaced(
     if begin > now:
         return _keep(version, f"valid until {_text(content.not_after)}; to be revoked after {_text(begin)}")
     if content.issuer not in rules.issuers:
-        why = f"can't be revoked without the issuer '{content.issuer}'; it is removed when it expires, on "
+        why = (
+            f"can't be revoked, because the issuer '{content.issuer}' is not configured; it is removed when it "
+            "expires, on "
+        )
         return Decision(CleanupAction.SKIP, version.number, why + _text(content.not_after))
     return Decision(
         CleanupAction.REVOKE, version.number, f"expires on {_text(content.not_after)}, and is no longer needed"

@@ -73,8 +73,9 @@ def with_new_root(bundle: str, now: datetime, crl_base_url: str = "") -> str:
     found = authorities(bundle)
     if not found or "PRIVATE KEY" not in found[0]:
         raise Conflict(
-            "the key of this CA's root is offline. Create the new root there, and have it sign a new intermediate with "
-            "'acme-manager-server storage ca-request' and 'ca-signed'"
+            "the root key of this private CA is offline. Create the new root on the offline machine, and sign a new "
+            "intermediate with it: run 'acme-manager-server storage ca-request', then 'acme-manager-server storage "
+            "ca-signed FILE'"
         )
     root = _make("root", None, now - _EARLIER, _ROOT)
     intermediate = _make("CA", root, now - _EARLIER, _INTERMEDIATE, crl_base_url)
@@ -150,8 +151,13 @@ def with_signed(bundle: str, signed: str) -> str:
         lists = map(x509.load_pem_x509_crl, map(str.encode, REVOKED.findall(bundle + signed)))
         [_, *_] = (one for one in lists if one.is_signature_valid(root.public_key()))  # type: ignore[arg-type]
     except (ValueError, TypeError, InvalidSignature) as error:
-        told = "for the last request a CA's certificate with keyUsage (keyCertSign, cRLSign) and subjectKeyIdentifier"
-        raise InvalidRequest(f"the file needs {told}, that of the root, and its CRL, in PEM") from error
+        told = (
+            "the intermediate certificate for the latest ca-request (a CA certificate with keyUsage keyCertSign and "
+            "cRLSign, and a subjectKeyIdentifier)"
+        )
+        raise InvalidRequest(
+            f"the file must contain, in PEM: {told}, the root certificate, and the root's CRL"
+        ) from error
     above, new = (one.public_bytes(Encoding.PEM).decode() for one in (root, own))
     known = "".join([above, *(one for one in authorities(bundle) if one != above), waiting, new])
     return with_lists(known, bundle + signed)
@@ -167,7 +173,7 @@ def with_lists(bundle: str, lists: str) -> str:
             found = [it for it in found if it[0] != crl.issuer or (it[1] != key and it[1] and key)]  # or it has none
             found.append((crl.issuer, key, one))
     except ValueError as error:
-        raise InvalidRequest(f"a list of what was revoked can't be read: {error}") from error
+        raise InvalidRequest(f"a CRL in the file can't be read: {error}") from error
     return "".join(one for _, _, one in found) + REVOKED.sub("", bundle)
 
 

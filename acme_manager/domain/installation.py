@@ -46,7 +46,7 @@ APACHE = ServerKind(
     where="the <VirtualHost *:443> in /etc/apache2",
     lines="SSLEngine on\nSSLCertificateFile {0}\nSSLCertificateKeyFile {1}",
     service="apache2",
-    note="On Red Hat, its folder is /etc/httpd, and its service httpd.",
+    note="On Red Hat systems, the configuration directory is /etc/httpd and the service is httpd.",
 )
 HAPROXY = ServerKind(
     name="HAProxy",
@@ -78,7 +78,7 @@ TOMCAT = ServerKind(
     service="tomcat10",
     more={"formats": ["pkcs12"], "format_password": _KEYSTORE_PASSWORD, "owner": "tomcat"},
     common={"certificate_dir_perm": "0711"},
-    note="Other Java programs take the same file as their keystore.",
+    note="Other Java applications can use the same PKCS#12 file as their keystore.",
 )
 
 

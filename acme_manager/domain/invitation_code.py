@@ -39,7 +39,9 @@ class InvitationCode(msgspec.Struct, frozen=True):
         """Read a code that somebody has typed. Raises InvalidRequest."""
         letters = re.sub(r"[\s-]", "", text).lower().translate(_ALIKE)
         if not re.fullmatch(r"[a-z2-7]{24}", letters):
-            raise InvalidRequest("a code has 24 letters and digits, in groups of four", "code")
+            raise InvalidRequest(
+                "the code must have 24 letters and digits, in groups of four: copy the complete code again", "code"
+            )
         return cls("-".join(re.findall("....", letters)))
 
     @property
@@ -61,7 +63,11 @@ class InvitationCode(msgspec.Struct, frozen=True):
         try:
             return AESGCM(self._derive("key")).decrypt(_NONCE, base64.b64decode(sealed), None)
         except (InvalidTag, ValueError):
-            raise InvalidRequest("the answer is not what the other node has encrypted", "code") from None
+            raise InvalidRequest(
+                "the response of the other node can't be decrypted with this code, and may have been altered in "
+                "transit: check the node's URL, and try again with a new code",
+                "code",
+            ) from None
 
     def _derive(self, purpose: str) -> bytes:
         info = f"acme-manager invitation {purpose}".encode()

@@ -230,13 +230,21 @@ def _parse_csr(text: str) -> Csr:
         raise InvalidRequest(f"invalid 'csr' parameter: {_why_unreadable(pem, error)}", "csr") from error
     if not signed:
         old = isinstance(request.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
-        why = "it is signed with SHA-1 or MD5: use SHA-256" if old else "its signature does not match its public key"
+        why = (
+            "the CSR is signed with SHA-1 or MD5: use SHA-256"
+            if old
+            else "the CSR's signature does not match its public key: create the CSR again"
+        )
         raise InvalidRequest(f"invalid 'csr' parameter: {why}", "csr")
     weak = _weakness(key)
     if weak:
         raise InvalidRequest(f"invalid 'csr' parameter: {weak}", "csr")
     if not written:
-        raise InvalidRequest("invalid 'csr' parameter: it has neither a common name nor alternative names", "csr")
+        raise InvalidRequest(
+            "invalid 'csr' parameter: the CSR has neither a common name nor alternative names. Create a CSR that "
+            "contains the requested domains",
+            "csr",
+        )
     not_ascii = next((text for text in written.values() if not text.isascii()), "")
     kind = encryption(key).removesuffix("-0")
     return Csr(der=der, key=kind, common_name=common_name, names=tuple(written), not_ascii=not_ascii)
@@ -290,7 +298,10 @@ def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
             f"CSR Domains should match 'SAN' parameter. SAN: {_listed(san)} - CSR domains: {_listed(theirs)}", "csr"
         )
     if csr.not_ascii:
-        told = f"it has to have '{csr.not_ascii}' as '{parse_identifier(csr.not_ascii)}', or CAs refuse it"
+        told = (
+            f"CAs accept only ASCII names. Create the CSR with '{parse_identifier(csr.not_ascii)}' instead of "
+            f"'{csr.not_ascii}'"
+        )
         raise InvalidRequest(f"invalid 'csr' parameter: {told}", "csr")
 
 
@@ -354,7 +365,7 @@ def alternative_names(of: x509.CertificateSigningRequest | x509.Certificate) -> 
     except ValueError as error:
         if "GeneralName::DNSName" not in str(error):
             raise
-        raise ValueError("it has a domain that is not in ASCII; it should be in the form 'xn--…'") from error
+        raise ValueError("it contains a non-ASCII domain: write the domain in Punycode ('xn--…')") from error
 
 
 def _names_in(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identifier, str]]:

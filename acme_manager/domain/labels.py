@@ -72,7 +72,9 @@ def check_labels(text: str) -> None:
         raise InvalidRequest("'labels' must not contain control characters or line breaks", "labels")
     for part in text.split(","):
         if part.strip() and part.count("=") != 1:
-            raise InvalidRequest(f"'labels' must be like team=web,env=prod: '{part.strip()}' is no key=value", "labels")
+            raise InvalidRequest(
+                f"'labels' must be like team=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
+            )
     pairs = set(_named(text))
     if doubled := next((name for name, value in pairs if split_labels(text)[name] != value), None):
-        raise InvalidRequest(f"'labels' must have each name once: '{doubled}' has several values", "labels")
+        raise InvalidRequest(f"'labels' must not repeat a label name: '{doubled}' has several values", "labels")

@@ -148,7 +148,9 @@ def _parse_other(text: str) -> Identifier:
     """Parse a name that takes time. Remembered, because a request has its names parsed more than once."""
     if text.startswith(SPIFFE):
         if len(text) > _LONGEST_URI or not _SPIFFE_ID.fullmatch(text):
-            raise ValueError(f'"{shortened(text, _LONGEST)}" is no SPIFFE ID, like {SPIFFE}example.com/payments')
+            raise ValueError(
+                f'"{shortened(text, _LONGEST)}" is not a valid SPIFFE ID, like {SPIFFE}example.com/payments'
+            )
         return Identifier(IdentifierType.URI, text)
     if len(text) <= _LONGEST_TYPED and "%" not in text:  # that names an interface of one host
         with suppress(ValueError):
@@ -222,7 +224,7 @@ def _what_is_wrong(text: str, star: str, rest: str) -> str:
         if len(label) > 63:
             return f'domain "{text}" has a label longer than 63 characters'
         if not _LABEL.fullmatch(label):
-            advice = _advice(text) or "only letters, digits, '_' and '-' are allowed, and '-' only inside"
+            advice = _advice(text) or "only letters, digits, '_' and '-' are allowed, and '-' not at the start or end"
             return f'domain "{text}" contains an invalid label "{label}": {advice}'
     return ""
 
@@ -230,9 +232,9 @@ def _what_is_wrong(text: str, star: str, rest: str) -> str:
 def _advice(text: str) -> str:
     """Return what to do about a common mistake; empty if it is none."""
     if _BETWEEN.search(text):
-        return "it must be a single name"
+        return "enter a single domain name"
     if "@" in text:
-        return "it must be a name, not an e-mail address"
+        return "enter a domain name, not an e-mail address"
     rest = _PORT_OR_PATH.search(text)
     return f'leave out "{rest[0]}"' if rest else ""
 
@@ -265,12 +267,14 @@ def check_one_challenge(identifiers: Iterable[Identifier]) -> None:
     wildcards = address = False
     for one in identifiers:
         if one.type is IdentifierType.URI:
-            raise InvalidRequest(f"only an issuer of the type 'vault-pki' certifies a name like {one}", "san")
+            raise InvalidRequest(
+                f"only a private CA can issue a certificate for {one}: choose an issuer of the type 'vault-pki'", "san"
+            )
         wildcards, address = wildcards or one.wildcard, address or one.type is IdentifierType.IP
     if wildcards and address:
         raise InvalidRequest(
-            "a wildcard needs 'dns_challenge' and an IP address 'http_challenge', but a certificate has one challenge "
-            "for all of its names: request two certificates",
+            "a wildcard requires 'dns_challenge' and an IP address requires 'http_challenge', but a certificate "
+            "uses the same challenge for all of its names: request two certificates",
             "san",
         )
 

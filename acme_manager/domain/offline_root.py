@@ -52,7 +52,7 @@ def _certificate_errors(certificate: x509.Certificate, now: datetime) -> Iterato
     kind = "root" if _is_self_issued(certificate) else "intermediate"
     name = f"the {kind} '{certificate.subject.rfc4514_string()}'"
     if certificate.not_valid_after_utc <= now:
-        yield f"{name} expired on {certificate.not_valid_after_utc:%Y-%m-%d}: create a new one"
+        yield f"{name} expired on {certificate.not_valid_after_utc:%Y-%m-%d}: create a new certificate"
     key = certificate.public_key()
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < _MIN_RSA_BITS:
         yield f"{name} has an RSA key of {key.key_size} bits, which clients refuse: use at least {_MIN_RSA_BITS} bits"
@@ -94,7 +94,7 @@ def _crl_errors(crl: Crl, now: datetime) -> Iterator[str]:
     if crl.next_update is not None and crl.next_update <= now:
         yield (
             f"the CRL of '{crl.signer.name}' expired on {crl.next_update:%Y-%m-%d}, so services would refuse all "
-            "clients: create a new one"
+            "clients: create a new CRL with the root key"
         )
 
 
@@ -102,13 +102,13 @@ def _crl_warnings(crl: Crl, now: datetime) -> Iterator[str]:
     name = f"the CRL of '{crl.signer.name}'"
     if crl.number is None or not crl.signer.key_id:
         yield (
-            f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires: "
-            "create the next one with the commands in the manual"
+            f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires: create the next CRL "
+            "with the openssl commands in the manual"
         )
     if crl.this_update > now:
         yield (
-            f"{name} is not valid before {crl.this_update:%Y-%m-%d %H:%M} UTC, and agents install it only then: "
-            "check the clock of the root's machine"
+            f"{name} is not valid before {crl.this_update:%Y-%m-%d %H:%M} UTC, so agents won't install it until "
+            "then: check the clock of the machine that has the root key"
         )
 
 

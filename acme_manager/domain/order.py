@@ -28,7 +28,7 @@ class AcmeStatus(enum.StrEnum):
     DEACTIVATED = "deactivated"
     EXPIRED = "expired"
     REVOKED = "revoked"
-    UNKNOWN = "in a state that RFC 8555 does not have"
+    UNKNOWN = "in a state that RFC 8555 does not define"
 
     @classmethod
     def _missing_(cls, _value: object) -> AcmeStatus:

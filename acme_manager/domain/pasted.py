@@ -104,9 +104,9 @@ def refuse_private_keys(value: object, where: str) -> None:
     texts = value if isinstance(value, tuple) else (value,)
     if any(isinstance(text, str) and holds_private_key(text) for text in texts):
         raise InvalidRequest(
-            f"invalid '{where}' parameter: it contains a private key, so nothing of the request was kept. Send it again"
-            " without the key; of a CSR, only the part from BEGIN to END CERTIFICATE REQUEST is needed. If anybody else"
-            " may have seen the key, create a new one",
+            f"invalid '{where}' parameter: it contains a private key, so the request was discarded. Send the request "
+            "again without the key; for a CSR, send only the lines from BEGIN to END CERTIFICATE REQUEST. If anyone "
+            "else may have seen the key, replace the key",
             where,
         )
 

@@ -140,7 +140,11 @@ def ending_of(pattern: str) -> str:
 def check_effort(patterns: tuple[str, ...], where: str) -> None:
     """Raise InvalidRequest for patterns that take too long to compare: a request may have many names."""
     if prepared(patterns).effort > _MOST_EFFORT:
-        raise InvalidRequest(f"invalid '{where}' parameter: too many kinds of patterns: use fewer, or names", where)
+        raise InvalidRequest(
+            f"invalid '{where}' parameter: too many different wildcard patterns: use fewer patterns, or list exact "
+            "names",
+            where,
+        )
 
 
 def check_name_pattern(pattern: str, where: str) -> None:
@@ -157,7 +161,7 @@ def check_name_pattern(pattern: str, where: str) -> None:
             continue
         if example == filled.lower() or matches(example, (pattern,)):
             return
-        wrong = InvalidRequest(f"names are compared in the form '{example}'")
+        wrong = InvalidRequest(f"write the name in its normalized form, '{example}'")
     reason = str(wrong).removeprefix(f"invalid '{where}' parameter: ")
     raise InvalidRequest(f"invalid '{where}' parameter: '{pattern}' can never match a name: {reason}", where)
 
@@ -165,7 +169,7 @@ def check_name_pattern(pattern: str, where: str) -> None:
 def check_issuer_pattern(pattern: str, where: str) -> None:
     """Raise InvalidRequest for a pattern that no issuer's name can ever match: names are part of paths."""
     if not pattern or "/" in pattern or not pattern.isprintable():
-        what = "can never match the name of an issuer, which has no slashes and no control characters"
+        what = "can never match an issuer: issuer names are not empty, and contain no slashes or control characters"
         raise InvalidRequest(f"invalid '{where}' parameter: '{pattern}' {what}", where)
 
 

@@ -294,7 +294,7 @@ def plan(certificate: Certificate, state: RenewalState, policy: Policy, now: dat
         planned = replace(planned, due=state.forced_at, code="forced", reason=state.forced)
     pause_ends = life.start + min(life.length / 20, _PAUSE)
     if certificate.renewal_count and planned.due < pause_ends:
-        why = f"{planned.reason}; not before {_moment(pause_ends)}, because it has just been renewed"
+        why = f"{planned.reason}; not before {_moment(pause_ends)}, because the certificate has just been renewed"
         planned = replace(planned, due=pause_ends, reason=why)
     if planned.due > life.last_moment:
         why = f"{planned.reason}; no later than {_moment(life.last_moment)}, to leave time for another attempt"
@@ -340,9 +340,9 @@ def _configured(certificate: Certificate, policy: Policy, life: Life) -> Renewal
         at = parse_time(certificate.renewal_date)
     except ValueError:
         # The Go original stores dates that it can't read again, and never renews those certificates.
-        note = "; its renewal_date can't be read"
+        note = "; the stored renewal_date can't be read"
     if abs(at - drawn.at) > life.length / 20 and not drawn.start <= at <= drawn.end:
-        code, reason = "stored", "the renewal_date in its record"
+        code, reason = "stored", "the renewal_date stored with the certificate"
     elif abs(at - drawn.at) < timedelta(seconds=2) and drawn.at != drawn.drawn:
         note += f"; moved from {drawn.drawn:%a} to {drawn.at:%a}"
     return RenewalPlan(due=at, code=code, reason=intern(reason + note), start=drawn.start, end=drawn.end)
@@ -365,7 +365,10 @@ def _words(drawn: Draw, text: str, life: Life) -> tuple[str, str]:
     share = "half" if short_lived(life.length) else "third"
     return (
         "share",
-        f"in the last {share} of its life: {_span(life.length)} are too short to renew {text} days before expiry",
+        (
+            f"in the last {share} of its lifetime, because a lifetime of {_span(life.length)} is too short to renew "
+            f"{text} days before expiry"
+        ),
     )
 
 
@@ -382,11 +385,16 @@ def _suggested(planned: RenewalPlan, ari: Suggestion, life: Life, certificate: C
     at = ari.start + (ari.end - ari.start) * spread(f"{certificate.id.key} {ari.start.timestamp():.0f}")
     said = f"the CA suggests renewal between {_moment(ari.start)} and {_moment(ari.end)} (ARI)"
     if ari.revoked:
-        said = f"the CA revoked it at {_moment(ari.start)}"
+        said = f"the CA revoked the certificate at {_moment(ari.start)}"
     latest = max(planned.due, life.backstop)
     if at <= latest:
         return RenewalPlan(due=at, code="ari", reason=said, start=ari.start, end=ari.end)
-    return replace(planned, due=latest, code="ari_late", reason=f"{said}, which is too late to be safe")
+    return replace(
+        planned,
+        due=latest,
+        code="ari_late",
+        reason=f"{said}, but that is too close to expiry, so the renewal is earlier",
+    )
 
 
 def _tries(state: RenewalState, again: datetime) -> str:
@@ -442,7 +450,7 @@ def _moved(planned: RenewalPlan, at: datetime, against: str) -> RenewalPlan:
 
 
 def _overridden(planned: RenewalPlan, against: str) -> RenewalPlan:
-    why = f"{planned.reason}; overrides {against}: no other time is left before it would be too late"
+    why = f"{planned.reason}; overrides {against}, because waiting would risk expiry"
     return replace(planned, code="overridden", reason=why)
 
 

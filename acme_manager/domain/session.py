@@ -68,7 +68,11 @@ def acting_for(groups: Collection[str], teams: Mapping[str, Team]) -> Mapping[st
 def owner_complaint(owner: str) -> str:
     """Return why a text can't be an owner, which is part of paths in storage; empty if it can."""
     good = owner.isprintable() and "/" not in owner and not owner.startswith(".") and owner.strip() == owner != ""
-    return "" if good else "must be a name without slashes that does not start with a dot: it is part of paths"
+    return (
+        ""
+        if good
+        else "must be a name without slashes that does not start with a dot, because it is used in storage paths"
+    )
 
 
 def granted_by(owners: Sequence[OidcOwner], entries: Iterable[int]) -> Mapping[str, OidcOwner]:

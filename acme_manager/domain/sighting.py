@@ -130,9 +130,15 @@ def findings_in(content: PkiFile, now: datetime, file: str = "") -> Findings:
         raise InvalidRequest(f"the file {error}", "text") from None
     leaves = [leaf for leaf in all_leaves if leaf.place or leaf.certificate.not_valid_after_utc > now]
     if not all_leaves:
-        raise InvalidRequest("the file contains only CA certificates, which discovery does not list", "text")
+        raise InvalidRequest(
+            "the file contains only CA certificates, which discovery does not list: import server or client "
+            "certificates",
+            "text",
+        )
     if not leaves:
-        raise InvalidRequest("the file contains only certificates that have expired", "text")
+        raise InvalidRequest(
+            "the file contains only certificates that have expired, which discovery does not list", "text"
+        )
     scan = any(one.place for one in leaves)
     found = (
         Found(
@@ -149,7 +155,7 @@ def findings_in(content: PkiFile, now: datetime, file: str = "") -> Findings:
 def read_findings(told: Findings, owner: str, now: int, reporter: str = "") -> Mapping[str, Sighting]:
     """Return what was told by key, without what is over already. Raises InvalidRequest."""
     if not told.by:
-        raise InvalidRequest("missing 'by': say what has seen the certificates", "by")
+        raise InvalidRequest("missing 'by': specify the name of the scanner or host that found the certificates", "by")
     found = {}
     for index, one in enumerate(told.found):
         where = f"found/{index}/certificate"

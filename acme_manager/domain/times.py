@@ -57,7 +57,7 @@ def parse_go_duration(text: str) -> float:
             raise ValueError(f"'{text}' has no unit: use {text}s for seconds or {text}m for minutes")
         if unit not in _GO_UNITS:
             raise ValueError(
-                f"'{text}' has an unknown unit '{unit}': use ns, us, ms, s, m or h, without blanks; 1d is 24h"
+                f"'{text}' has an unknown unit '{unit}': use ns, us, ms, s, m or h, without spaces; write 24h for a day"
             )
         total += Fraction(f"{whole or 0}.{fraction or 0}") * _GO_UNITS[unit]
         at = found.end()

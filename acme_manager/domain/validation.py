@@ -83,7 +83,7 @@ def _find_defect(chain: str, csr: bytes, identifiers: Sequence[Identifier], repl
         return "the certificate is for a different key than the CSR"
     leaf, _ = split_chain(chain)
     if leaf == replaces:
-        return "the CA has not issued a new certificate, but returned the one to be replaced"
+        return "the CA returned the current certificate instead of issuing a new certificate"
     if private_ca:
         unrequested = unrequested_identities(leaf, identifiers)
         if unrequested:
@@ -182,7 +182,7 @@ def _client_objections(chain: str, identifiers: Sequence[Identifier]) -> Iterato
     addresses = {str(name.value) for name in names if isinstance(name, x509.IPAddress)}
     for identifier in identifiers:
         if identifier.type is IdentifierType.IP and identifier.value not in addresses:
-            reason = f"clients refuse the certificate: have the CSR name IP:{identifier} in subjectAltName"
+            reason = f"TLS clients would reject the certificate: create the CSR with IP:{identifier} in subjectAltName"
             yield identifier.value, reason
     extensions = (extension_of(authority, x509.NameConstraints) for authority in authorities)
     all_constraints = [constraints for constraints in extensions if constraints is not None]
@@ -190,7 +190,10 @@ def _client_objections(chain: str, identifiers: Sequence[Identifier]) -> Iterato
         if not isinstance(name, x509.DNSName | x509.IPAddress):
             continue
         if not all(_permits(constraints, name) for constraints in all_constraints):
-            reason = f"clients refuse the certificate: its CA may not certify {name.value} (nameConstraints)"
+            reason = (
+                "TLS clients would reject the certificate, because the CA's nameConstraints do not permit "
+                f"{name.value}: remove this name, or choose another issuer"
+            )
             yield as_stored(str(name.value)), reason
 
 

@@ -61,7 +61,10 @@ class Cleanup:
     @staticmethod
     def counter(registry: CollectorRegistry) -> Counter:
         """Create the metric for `actions`."""
-        told = "Clean-up actions: completed (revoke, destroy, purge), left unchanged (keep, skip) and failed (failed)"
+        told = (
+            "Cleanup actions on old certificate versions and tokens: completed (revoke, destroy, purge), unchanged "
+            "(keep, skip) or failed"
+        )
         actions = Counter("acme_manager_cleanup_actions", told, ["action"], registry=registry)
         return from_zero(actions, [*CleanupAction, _FAILED])
 
@@ -109,7 +112,12 @@ class _Round:
         for decision in decisions:
             if decision.action in {CleanupAction.KEEP, CleanupAction.SKIP}:
                 self._count(decision.action)
-                _log.debug("unchanged by cleanup", key=secret.key, version=decision.version, reason=decision.reason)
+                _log.debug(
+                    "cleanup left a secret version unchanged",
+                    key=secret.key,
+                    version=decision.version,
+                    reason=decision.reason,
+                )
         revoke = [one for one in decisions if one.action is CleanupAction.REVOKE]
         remove = [one for one in decisions if one.action in {CleanupAction.DESTROY, CleanupAction.PURGE}]
         if secret.id is not None and self.cleanup.base.jobs.busy(secret.id.key):
@@ -135,7 +143,9 @@ class _Round:
             self.denied = self.denied or isinstance(error, StorageDenied)
             if self.tally[_FAILED] <= _SAID:
                 told = {"key": secret.key, "version": decision.version, "error": str(error)}
-                _log.warning("cleanup failed", action=decision.action.value, **told)
+                _log.warning(
+                    "cleanup of a secret failed; the next run tries again", action=decision.action.value, **told
+                )
 
     async def _revoke(self, secret: Secret, decision: Decision) -> None:
         stored = await self.cleanup.survey.content(secret, decision.version)
@@ -316,7 +326,7 @@ class StorageSurvey:
     def _read(self, key: str, value: Mapping[str, Any]) -> Content:
         """Decode a version. Raises ValueError or InvalidRequest with the reason why it is not ours."""
         if others := foreign_fields(value):
-            raise ValueError(f"has fields that are not ours: {', '.join(others)}")
+            raise ValueError(f"has fields that ACME Manager does not write: {', '.join(others)}")
         stored = stored_from_json(value)
         if not stored.cert:
             raise ValueError("has no certificate")

@@ -57,7 +57,7 @@ class WorkerRun:
     @property
     def title(self) -> str:
         """Its name for people, who know operations as bulk actions."""
-        return "bulk actions" if self.worker == "operations" else self.worker
+        return "bulk operations" if self.worker == "operations" else self.worker
 
     @property
     def under_way(self) -> bool:
@@ -83,11 +83,16 @@ class WorkerRuns:
 
     def __init__(self, ring: RingPort, clock: Clock, registry: CollectorRegistry) -> None:
         self.ring, self._clock = ring, clock
-        self.failures = Counter("acme_manager_worker_failures", "Runs that failed", ["worker"], registry=registry)
-        gauge, told = partial(Gauge, registry=registry), "Unix time of the last successful run; 0 before the first"
+        self.failures = Counter(
+            "acme_manager_worker_failures", "Failed runs of a background worker", ["worker"], registry=registry
+        )
+        gauge, told = (
+            partial(Gauge, registry=registry),
+            "Unix time of a background worker's last successful run; 0 before the first",
+        )
         # Both only while the worker is active on this node: an alert detects a missing run.
         self.last_success = gauge("acme_manager_worker_last_success_timestamp_seconds", told, ["worker"])
-        told = "Seconds between runs, while the worker is active"
+        told = "Seconds between runs of a background worker, while the worker is active"
         self.interval = gauge("acme_manager_worker_interval_seconds", told, ["worker"])
         self._shared = Entries(ring, "pass/", _decode, _encode)  # by the worker's name
         self._own: dict[str, WorkerRun] = {}
@@ -206,7 +211,10 @@ async def saved_at_the_end(ring: RingPort, save: Callable[[], Awaitable[object]]
                 try:
                     await save()
                 except Unavailable as error:
-                    _log.warning("entries of the shared map not stored", error=str(error))
+                    _log.warning(
+                        "cluster state not saved to storage at shutdown; its latest changes are lost if all nodes stop",
+                        error=str(error),
+                    )
 
 
 def within(block: Callable[[], AbstractAsyncContextManager[None]], loop: Loop) -> Loop:
@@ -258,7 +266,13 @@ class WorkerGroup:
                     except Exception as error:  # noqa: BLE001 whatever it was, the next run may succeed
                         failures.inc()
                         why = str(error)
-                        _log.exception("worker run failed", worker=name, error=why, next_in=period, told="worker")
+                        _log.exception(
+                            "background worker failed, will retry at its next run",
+                            worker=name,
+                            error=why,
+                            next_in=period,
+                            told="worker",
+                        )
                     else:
                         last_success.set_to_current_time()
                     with trio.move_on_at(began + period):

@@ -53,7 +53,10 @@ class Invitation(msgspec.Struct, frozen=True):
     def sealed(self) -> str:
         """What it has for its node. Raises Conflict if it was used."""
         if "sealed" not in self.record:
-            raise Conflict(f"the code has been used at {self.record['taken']}, from {self.record['by']}")
+            raise Conflict(
+                f"the code was already used at {self.record['taken']}, from {self.record['by']}. A code works only "
+                "once: create a new code"
+            )
         return self.record["sealed"]
 
 
@@ -94,7 +97,7 @@ class Invitations:
         if found is None or record is None or not self._lasts(record):
             if key:
                 self.missing.put(id, True)
-            raise NotFound("the code is wrong, or older than an hour")
+            raise NotFound("the code is wrong, or older than an hour: check for typing errors, or create a new code")
         return Invitation(key, found.version, record)
 
     async def note(self, invitation: Invitation, facts: Mapping[str, str]) -> None:
@@ -109,7 +112,9 @@ class Invitations:
         try:
             await self.storage.put(invitation.key, taken, expected=invitation.version)
         except StaleVersion:
-            raise Conflict("the code has just been used by somebody else") from None
+            raise Conflict(
+                "the code has just been used by another machine. A code works only once: create a new code"
+            ) from None
         with suppress(Unavailable):  # whoever has the code needs what it is for, and the rest is encrypted
             await self.storage.destroy(invitation.key, [invitation.version])
         return sealed

@@ -405,7 +405,9 @@ class Entries(Generic[T]):
             record = self._read(key, value)
         except _UNREADABLE as error:
             if key not in self.unreadable:
-                _log.warning("entry in the shared map can't be read, skipped", key=self._prefix + key, error=str(error))
+                _log.warning(
+                    "ignoring a cluster state entry that can't be decoded", key=self._prefix + key, error=str(error)
+                )
                 self.unreadable.add(key)
             return None
         self.unreadable.discard(key)
@@ -459,7 +461,9 @@ def too_late() -> Iterator[None]:
         yield
     except Unavailable as error:
         raise OutcomeUnknown(
-            f"this node stopped being the leader before the work was done: {error}", error.retry_after
+            "this node stopped being the leader during the request, so check whether the change was applied before "
+            f"you retry: {error}",
+            error.retry_after,
         ) from error
 
 

@@ -57,7 +57,7 @@ async def place_of(embedded: EmbeddedConfig, flags: Flags) -> Place:
     for member in embedded.members:
         if member == host or await _is_ours(member, host):
             return Place(host=member, port=embedded.port, ring_port=port, members=embedded.members)
-    raise _wrong_members(f"must include this node, which is {host} in the ring (-ring.instance-addr)")
+    raise _wrong_members(f"must include this node's address, {host} (-ring.instance-addr)")
 
 
 async def _addresses(host: str, seeds: Collection[Seed]) -> Sequence[str]:
@@ -69,7 +69,10 @@ async def _addresses(host: str, seeds: Collection[Seed]) -> Sequence[str]:
     for seed in seeds:
         addresses = await resolver.addresses([seed])
         if seed.lookup is SeedLookup.SERVICE or len(addresses) > 1:
-            raise _wrong_members(f"is missing: list all nodes here, as '{seed}' in -ring.join-members is not one node")
+            raise _wrong_members(
+                f"is missing: list the addresses of all nodes in this setting, because '{seed}' in "
+                "-ring.join-members can resolve to several nodes"
+            )
         found.append(addresses[0][0] if addresses else seed.host)
     return found
 

@@ -23,6 +23,7 @@ from acme_manager.dns.preflight import try_record
 from acme_manager.dns.providers import ProviderInfo, Tier, lets_in
 from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.condition import Remedy
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.names import bare_name, parse_identifier, zone_of
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.services.health import PluginFacts
@@ -149,7 +150,11 @@ def _default(
 ) -> Facts:
     """Return the default challenge of an issuer."""
     method, name = split_method(issuer.dns_challenge)
-    shown: Facts = {"name": issuer.name, "dns_challenge": issuer.dns_challenge, "http_challenge": issuer.http_challenge}
+    shown: Facts = {
+        "name": issuer.name,
+        "dns_challenge": issuer.dns_challenge,
+        "http_challenge": display_name(issuer.http_challenge),
+    }
     by_zone = [one for one in config.dns_credentials.values() if one.provider == name and one.zones]
     error = ""
     if not issuer.dns_challenge:

@@ -11,6 +11,7 @@ from quart import Blueprint, Response
 from acme_manager.api.issuers import IssuerAnswer, issuer_records, issuers_of, usage_record
 from acme_manager.api.request import current_request, services
 from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.names import searchable
 from acme_manager.domain.searching import fits, words_in
 from acme_manager.ports import IssuerFacts
@@ -46,7 +47,7 @@ def _shown(
     record: IssuerAnswer, config: IssuerConfig, facts: IssuerFacts | None, counted: Mapping[str, int]
 ) -> dict[str, Any]:
     finding = services().issuer_findings.get(config.name)
-    methods = {"dns-01": config.dns_challenge, "http-01": config.http_challenge}
+    methods = {"dns-01": config.dns_challenge, "http-01": display_name(config.http_challenge)}
     return {
         "record": record,
         "config": config,

@@ -64,16 +64,24 @@ class ConfigWatcher:
             return Gauge(f"acme_manager_config_{name}", help, registry=registry)
 
         self._reloads = ExactCounter("acme_manager_config_reload", "Configuration changes that were applied", registry)
-        self._error = gauge("error", "1 while config.yml or .env can't be applied")
+        self._error = gauge(
+            "error", "1 while config.yml or .env has errors, so that this node keeps its previous configuration"
+        )
         self._restart = gauge("restart_required", "1 while config.yml requires a restart of this node to be applied")
         self._taken = gauge("last_reload_timestamp_seconds", "Unix time at which the current configuration was loaded")
         self._hash = gauge(
             "hash", "Hash of the current config.yml without secret_id: the same on nodes that use the same file"
         )
-        self._objections = gauge("objections", "Values in the current config.yml and .env that -config-check refuses")
-        self._exposed = gauge("exposed", "Files with secrets of this node that every user of its host can read")
+        self._objections = gauge(
+            "objections",
+            "Configuration warnings: values in config.yml and .env that the server runs with, but -config-check "
+            "rejects",
+        )
+        self._exposed = gauge("exposed", "Number of this node's files that contain secrets and are world-readable")
         self._locked_out = gauge(
-            "locked_out", "1 while nobody can log in as an administrator, since there is no API key"
+            "locked_out",
+            "1 while no admin API key or administrator group is configured, so that nobody can log in as an "
+            "administrator",
         )
         self._rings = asked.rings
         self._said: object = ()  # the problem that was logged last; None: somebody wants to hear it again
@@ -136,7 +144,7 @@ class ConfigWatcher:
             self._note_obstacles(refused=[Complaint("", str(error))])
         else:
             if self._settings.config is not config:
-                late = f"not all parts of this node were ready for it within {_PATIENCE:g} s"
+                late = f"this node could not apply the new configuration within {_PATIENCE:g} s"
                 self._note_obstacles(refused=[Complaint("", late)])
                 return
             self._in_use(config)
@@ -154,9 +162,9 @@ class ConfigWatcher:
         self._locked_out.set(len(locked_out))
         told, self._told = self._told, {*config.objections, *config.exposed, *locked_out}
         for event, found, row in (
-            ("configuration refused by -config-check", config.objections, ""),
+            ("configuration is in use, but has a value that -config-check rejects", config.objections, ""),
             ("nobody can log in as an administrator", locked_out, "locked out"),
-            ("secrets are open to every user of this host", config.exposed, ""),
+            ("a file with secrets is world-readable", config.exposed, ""),
         ):
             for one in found:
                 if one not in told:
@@ -177,7 +185,7 @@ class ConfigWatcher:
         for one in refused if news else ():
             _log.warning("configuration not applied, keeping the old one", where=one.where, err=one.message)
         if postponed and news:
-            why = "configuration not applied: no part of it takes effect before a restart"
+            why = "configuration not applied: restart this node to apply the changes"
             _log.warning(why, changed=self._settings.postponed)
 
 

@@ -56,7 +56,8 @@ class LeaderTasks:
                         figures |= {"certificates": len(self.state.certificates), "tokens": len(self.state.tokens)}
                 else:
                     _log.info(
-                        "comparing every secret with storage; until then, changes made by hand are unknown",
+                        "comparing all records with storage; changes made directly in storage appear when the "
+                        "comparison is done",
                         certificates=len(self.state.certificates),
                     )
                 async with background(*self.beside, partial(self._when_behind, term)):
@@ -82,10 +83,16 @@ class LeaderTasks:
                 figures.update(found.figures)
             if differing := [key for _, _, changed, gone in found.kinds for key in (*changed, *gone)]:
                 told = {f"{kind}s": f"{len(new)} changed, {len(gone)} gone" for kind, _, new, gone in found.kinds}
-                _log.info("storage differed from the shared map", **told, first=", ".join(differing[:_NAMED]))
+                _log.info(
+                    "storage differed from the cluster state, which was updated to match",
+                    **told,
+                    first=", ".join(differing[:_NAMED]),
+                )
             self.reconciled(term)
         except AcmeManagerError as error:
-            _log.error("state not compared with storage", error=error, next_in=self.interval)
+            _log.error(
+                "comparison of the cluster state with storage failed, will retry", error=error, next_in=self.interval
+            )
             await trio.sleep(_PAUSE)
 
 

@@ -75,14 +75,14 @@ async def keep_systemd_informed(systemd: Systemd, health: Health, settings: Sett
         await trio.sleep(_SOON)
     while True:
         refused = {"config.yml is not applied": settings.refused or settings.postponed}
-        systemd.running(_text({**refused, **health.latest, **await _needed(health)}) or "everything works")
+        systemd.running(_text({**refused, **health.latest, **await _needed(health)}) or "all health checks pass")
         await trio.sleep(_INTERVAL)
 
 
 async def _needed(health: Health) -> Findings:
     with trio.move_on_after(_PATIENCE):
         return await health.report()
-    return {"checks": f"not all finished within {_PATIENCE:g} s"}
+    return {"checks": f"health checks did not finish within {_PATIENCE:g} s"}
 
 
 def _text(found: Findings) -> str:
@@ -104,7 +104,10 @@ async def measure_delay(delays: Histogram) -> None:
         delay = max(trio.current_time() - due, 0.0)
         delays.observe(delay)
         if delay >= _LONG:
-            _log.warning("the event loop was blocked", seconds=round(delay, 3))
+            _log.warning(
+                "the event loop was blocked, which delayed requests; if this repeats, check the CPU load of this host",
+                seconds=round(delay, 3),
+            )
 
 
 async def spare_records(loaded: trio.Event) -> None:
@@ -126,7 +129,7 @@ def look_after_process(base: Base) -> None:
     context, always = base.context, base.duties.always
     delays = Histogram(
         f"{PREFIX}_event_loop_delay_seconds",
-        "How late the event loop ran a task that was due, ten times a second",
+        "Delay of the event loop in seconds, sampled ten times a second; high values mean that the node is overloaded",
         buckets=_BUCKETS,
         registry=context.registry,
     )

@@ -58,7 +58,7 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         proxy.heal()
         paused = await order("c.example.test", "four")
         assert paused.json()["detail"].startswith(until)
-        assert "the CA told us to wait (example.test)" in paused.json()["detail"]
+        assert "the CA asked this server to wait before ordering again (example.test)" in paused.json()["detail"]
         assert proxy.count("POST /order-plz") == asked
         assert (await order("www.example.org", "five")).status_code == 201
 

@@ -95,7 +95,10 @@ async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: 
             # It says what it would do, in both ways, and does nothing.
             shown = await dry_run(running)
             assert f"destroy {WEB} version 1: expired on " in shown
-            assert f"skip    {NOTES}: contains foreign data: version 1 has fields that are not ours: text\n" in shown
+            assert (
+                f"skip    {NOTES}: contains data that ACME Manager did not write: "
+                f"version 1 has fields that ACME Manager does not write: text\n" in shown
+            )
             assert "6 to destroy, 1 to purge, 2 to skip. Nothing has been changed.\n" in shown
             async with running.anonymous(**AS_ADMINISTRATOR) as client:
                 told = (await client.get("/api/v1/operations/cleanup")).json()

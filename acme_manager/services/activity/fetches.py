@@ -184,7 +184,7 @@ def _decode_batch(batch: bytes) -> list[Note]:
     try:
         return [(str(key), msgspec.convert(fetch, Fetch)) for key, *fetch in decode(batch)]
     except (ValueError, TypeError) as error:
-        _log.warning("download records of another node can't be read, skipped", error=str(error))
+        _log.warning("ignoring certificate download records from another node that can't be decoded", error=str(error))
         return []
 
 
@@ -221,12 +221,12 @@ class PlainHttp:
         """Returns whether browsers don't know the certificate that they get at a host."""
         Gauge(
             "acme_manager_api_unencrypted",
-            "1 if other hosts can reach the API of this node, and it has no TLS",
+            "1 if this node's API has no TLS and is reachable from other hosts",
             registry=registry,
         ).set_function(lambda: self.exposed)
         Gauge(
             "acme_manager_plain_http_callers",
-            "Callers that have come to this node without TLS within a day, although it has TLS",
+            "API clients that used plain HTTP on this node in the last 24 hours, although TLS is enabled",
             registry=registry,
         ).set_function(lambda: len(self._recent()))
 

@@ -354,16 +354,20 @@ class Reports:
         """Raise InvalidRequest if there is no room for a report, even without the hosts that are silent for longest."""
         more = size - (known.size if known else 0)
         while known is None and self._hosts[owner] >= _MOST_HOSTS:
-            self._displace(key, f"{_MOST_HOSTS} hosts of '{owner}' already report, which is the limit", owner)
+            self._displace(key, f"owner '{owner}' has reached the limit of {_MOST_HOSTS} reporting hosts", owner)
         while self._bytes + more > _MOST_BYTES:
-            self._displace(key, f"all reports together reach the limit of {_MOST_BYTES} bytes")
+            self._displace(key, f"the reports of all hosts have reached the total limit of {_MOST_BYTES} bytes")
 
     def _displace(self, key: str, why: str, owner: str = "") -> None:
         silent = (one for one in self._gone() if one.key != key and owner in {"", one.owner})
         found = min(silent, key=attrgetter("at"), default=None)
         if found is None:
-            raise InvalidRequest(f"{why}: dismiss hosts that no longer exist", "host")
-        _log.warning("silent host forgotten to make room", host=found.report.host, owner=found.owner)
+            raise InvalidRequest(f"{why}: on the Hosts page, remove hosts that no longer exist", "host")
+        _log.warning(
+            "limit for host reports reached, removed an offline host from the list",
+            host=found.report.host,
+            owner=found.owner,
+        )
         self.dismiss(found.key)
 
     def _changed(self, key: str, new: HostReport | None) -> None:
@@ -403,7 +407,7 @@ class Reports:
 def _check_size(new: HostReport) -> None:
     """Raise InvalidRequest if a report is too large."""
     if len(f"{new.owner}{new.report.host}".encode()) > (most := KEY - len(f"{_PREFIX}/")):
-        told = f"the names of the owner and this host have more than {most} bytes in total: rename the host"
+        told = f"the owner name and the host name together exceed {most} bytes: use a shorter host name"
         raise InvalidRequest(told, "host")
     if (size := len(encode_report(new))) > _LONGEST:
         raise InvalidRequest(
@@ -525,7 +529,11 @@ class HostRecords:
                 host = decode_report(path.removeprefix(f"{keys.HOST.at(self.base.prefix)}/"), last)
                 found[host.key] = host
             except ValueError as error:
-                _log.warning("stored report of a host can't be read, ignored", key=path, error=str(error))
+                _log.warning(
+                    "ignoring a stored host report that can't be decoded; the agent's next report replaces it",
+                    key=path,
+                    error=str(error),
+                )
         for key, host in found.items():
             if key not in self.reports.all():
                 self.reports.keep(host)
@@ -535,7 +543,12 @@ class HostRecords:
         try:
             await self._records.put(encode_report(host).decode(), host.owner, host.report.host)
         except (InvalidRequest, RecordTooLarge) as error:
-            _log.warning("report of a host can't be stored", owner=host.owner, host=host.report.host, error=str(error))
+            _log.warning(
+                "host report can't be saved to storage, so it is kept in memory only",
+                owner=host.owner,
+                host=host.report.host,
+                error=str(error),
+            )
         self._known()[host.key] = host
 
     async def _remove(self, host: HostReport) -> None:

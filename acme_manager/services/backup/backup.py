@@ -85,8 +85,8 @@ def check_format(format: int, what: str) -> None:
     """Raise BackupInvalid if a newer release has written what this one would have to read."""
     if format > formats.NEWEST:
         raise BackupInvalid(
-            f"{what} has records of version {format}, and this program reads only those up to version "
-            f"{formats.NEWEST}: use the release that wrote them, or a newer one"
+            f"{what} has data format {format}, but this release reads only formats up to {formats.NEWEST}: use the "
+            "release that wrote the data, or a newer release"
         )
 
 
@@ -131,7 +131,7 @@ class BackupReader:
     def close(self) -> tuple[BackupStart, BackupEnd]:
         """Return the first line and the last. Raises BackupInvalid unless the backup is complete."""
         if self._start is None or self._end is None or self._end.secrets != self._secrets:
-            raise BackupInvalid("the backup is not complete")
+            raise BackupInvalid("the backup is not complete: use another backup file")
         check_format(self._end.format, "the backup")
         return self._start, self._end
 
@@ -139,7 +139,10 @@ class BackupReader:
         if self._start is None:
             self._start = msgspec.convert(line, BackupStart)
             if self._start.acme_manager_backup > _LAYOUT:
-                raise BackupInvalid("the backup was made by a newer release: restore it with that one, or a newer one")
+                raise BackupInvalid(
+                    "the backup was made by a newer release: upgrade ACME Manager to that release or later, then "
+                    "restore again"
+                )
         elif "versions" in line:
             return msgspec.convert(line, StoredSecret)
         else:
@@ -238,7 +241,10 @@ class Saving:
         identity = StorageIdentity(id="none") if found is None else identity_from_json(found)
         check_format(identity.format, "storage")
         if identity.restoring:
-            raise BackupInvalid("storage is being restored from a backup, which has not finished")
+            raise BackupInvalid(
+                "a restore into this storage has not finished: wait for the restore, or run it again if it was "
+                "interrupted"
+            )
         return identity.format
 
 
@@ -267,16 +273,20 @@ class Restoring:
         if there and not replacing:
             raise Conflict(
                 f"storage already has secrets ({len(there)}) below {' and '.join(self.prefixes.values())}, such as "
-                f"{there[0]}. Use another (backups in the manual), or stop all nodes and erase it with -backup.replace"
+                f"{there[0]}. Restore into empty storage (see backup.md in the manual), or stop all nodes and add "
+                "-backup.replace to erase the existing data"
             )
         if empty and end.format == formats.FIRST and not all(RECORD_OWNER in key.split("/") for key in there):
-            raise Conflict("the backup has no certificates, and is of storage or prefixes that no node had used")
+            raise Conflict(
+                "the backup has no certificates, and was made from storage or prefixes that no node had used. "
+                "Restoring it would erase your data: use another backup file"
+            )
         if there and (leader := await self._records.leader()):
-            raise Conflict(f"'{leader}' leads a cluster that uses this storage: stop all nodes first")
+            raise Conflict(f"node '{leader}' is the leader of a cluster that uses this storage: stop all nodes first")
         await together(self.storage.purge, there, at_once=_AT_ONCE)
         identity = StorageIdentity(id=secrets.token_hex(8), format=end.format, restoring=start.id)
         if not await self._records.claim(identity):
-            raise Conflict("something else writes to this storage, such as a node: stop that first")
+            raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
 
     async def write(self, found: Sequence[StoredSecret]) -> None:
         """Write secrets, as far as they are not there yet. Raises StaleVersion if somebody else writes as well."""
@@ -332,7 +342,10 @@ async def _note(storage: Storage, prefix: str, at: datetime, interval: float) ->
         if at != _NEVER or found.value is None:
             await storage.put(key, record, expected=found.version)
     except (StaleVersion, Unavailable) as error:
-        _log.warning("time of the backup not noted in storage, so metrics don't have it", error=str(error))
+        _log.warning(
+            "backup time not saved to storage, so the backup metrics and alerts won't count this backup",
+            error=str(error),
+        )
 
 
 class BackupNote(msgspec.Struct, frozen=True):
@@ -357,8 +370,8 @@ class LatestBackup:
     def __init__(self, registry: CollectorRegistry, storage: Storage, prefix: str) -> None:
         self._storage, self._prefix = storage, prefix
         self.note: BackupNote | None = None
-        made = "Unix time of the last regular backup by acme-manager-server backup; 0: there is none"
-        due = "Seconds between regular backups, as its -backup.interval says"
+        made = "Unix time of the last scheduled backup by acme-manager-server backup; 0 if there has been none"
+        due = "Expected seconds between scheduled backups, from -backup.interval"
         self._at = Gauge(f"{PREFIX}_backup_last_success_timestamp_seconds", made, registry=registry)
         self._interval = Gauge(f"{PREFIX}_backup_interval_seconds", due, registry=registry)
         self._at.set(nan)

@@ -33,7 +33,7 @@ def read_recipient(text: str) -> Recipient:
     """Parse a public key of age or SSH. Raises InvalidRequest."""
     text = text.strip()
     if _NAMED_KIND.match(text):
-        other = "post-quantum keys and those of plugins are not supported. Make one with age-keygen, without -pq"
+        other = "post-quantum keys and age plugin keys are not supported. Generate a key with age-keygen, without -pq"
         raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {other}")
     parse = ssh.Recipient.from_str if text.startswith("ssh-") else x25519.Recipient.from_str
     try:
@@ -51,7 +51,9 @@ def read_identities(content: bytes, passphrase: str = "") -> Sequence[Identity]:
         content = in_utf8(content)
         if content.startswith(_PROTECTED):
             if not passphrase:
-                raise InvalidRequest("is protected by a passphrase; -backup.passphrase-file must name a file with it")
+                raise InvalidRequest(
+                    "is protected by a passphrase: set -backup.passphrase-file to a file that contains the passphrase"
+                )
             content = protected.decrypt(content, passphrase)
         if content.startswith(b"-----BEGIN"):
             return [ssh.Identity.from_buffer(content)]
@@ -62,7 +64,9 @@ def read_identities(content: bytes, passphrase: str = "") -> Sequence[Identity]:
     except (pyrage.IdentityError, UnicodeDecodeError):
         found = []
     if not found:
-        raise InvalidRequest("must have a private key like AGE-SECRET-KEY-1…, or one of SSH without a passphrase")
+        raise InvalidRequest(
+            "must contain an age private key (AGE-SECRET-KEY-1…), or an SSH private key without a passphrase"
+        )
     return found
 
 
@@ -136,9 +140,11 @@ async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Call
     try:
         await trio.to_thread.run_sync(_decrypt, file, [witness], digest.update)
     except BackupInvalid as error:
-        raise OSError(f"the file can't be read again: {error}") from None
+        raise OSError(f"the backup file can't be read back for verification: {error}") from None
     if digest.digest() != source.digest.digest():
-        raise OSError("the file does not have what was written to it")
+        raise OSError(
+            "the backup file differs from the data that was written: check the disk, and run the backup again"
+        )
 
 
 async def decrypt(file: BinaryIO, identities: Sequence[Identity], take: Send) -> None:
@@ -155,5 +161,5 @@ def _decrypt(file: BinaryIO, identities: Sequence[Identity], take: Callable[[byt
     except OSError as error:
         if error.errno is not None:
             raise
-        raise BackupInvalid("the file is damaged, or was cut off") from None
+        raise BackupInvalid("the backup file is damaged or truncated: use another copy") from None
     target.flush()

@@ -125,7 +125,9 @@ class CurrentRows:
                 try:
                     self._refresh(key, now)
                 except Exception:  # noqa: BLE001 an unexpected record must not hide the others
-                    _log.exception("condition of a certificate can't be determined, skipped", key=key)
+                    _log.exception(
+                        "internal error while computing the status of a certificate, skipped the certificate", key=key
+                    )
                     self._drop(key)
             await trio.lowlevel.checkpoint()
         return now

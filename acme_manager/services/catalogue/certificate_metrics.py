@@ -96,17 +96,23 @@ def _tally(name: str, help: str) -> Family:
     return Family(f"acme_manager_{name}", "unknown", help)
 
 
-TOTAL = _gauge("certificate_total", "Certificates; 1 on the leader and 0 on other nodes, to be summed over all nodes")
-MANAGED = _gauge("managed_certificates", "Certificates; 1 on every node, under the name that later Go versions use")
+TOTAL = _gauge(
+    "certificate_total",
+    "Managed certificates: 1 per certificate on the leader and 0 on other nodes, so sum over all nodes",
+)
+MANAGED = _gauge(
+    "managed_certificates", "Managed certificates: 1 per certificate on every node, so query a single node"
+)
 EXPIRY = _gauge("certificate_expiry", "Days until a certificate expires, with the certificate's own labels")
 OVERDUE = _gauge(
     "certificate_renewal_overdue_ratio",
-    "Elapsed share of the time between a certificate's renewal date and its expiry: 0 not due, 1 expired",
+    "How overdue a certificate's renewal is: 0 until its renewal date, rising to 1 at its expiry",
 )
-FAILURES = _gauge("certificate_renewal_failures", "Consecutive failed renewals, and the cause of the last one")
-CLIENT_LATE = _gauge(
-    "certificate_client_late", "Certificates of ACME clients; 1 if the client should have renewed it by now"
+FAILURES = _gauge(
+    "certificate_renewal_failures",
+    "Consecutive failed renewals of a certificate, labeled with the cause of the latest failure",
 )
+CLIENT_LATE = _gauge("certificate_client_late", "1 if an ACME client is overdue to renew its certificate, otherwise 0")
 RENEWALS = _gauge("certificate_renewals", "Renewals of a certificate since it was created")
 CREATIONS = _tally("certificate_created", "Certificates created, including those reissued on request")
 REVOCATIONS = _tally("certificate_revoke", "Certificates revoked")
@@ -114,17 +120,17 @@ RENEWED_COUNT = _tally("certificate_renewed", "Certificates renewed")
 OPERATIONS = Family(
     "acme_manager_certificate_operations_total",
     "counter",
-    "The counts of certificate_created, _renewed, _revoke and _renewal_failures in the form of later Go versions",
+    "Certificate creations, renewals, revocations and failed renewals, by operation and status",
 )
-DISCLOSED = _gauge(
-    "certificate_key_disclosed", "Certificates whose private key others may have seen; 1 until they have another"
-)
+DISCLOSED = _gauge("certificate_key_disclosed", "1 while a certificate uses a private key that may have been exposed")
 NODE_TIME = _gauge("node_time_seconds", "Unix time according to this node's clock")
 LOADED = _gauge(
-    "state_loaded", "1 once this node has loaded all certificates and tokens; until then the figures are too low"
+    "state_loaded",
+    "1 once this node has loaded all certificates and tokens; until then its certificate and token metrics are "
+    "incomplete",
 )
 HOSTS = _gauge("hosts_reporting", "Hosts whose agent has reported within the last week")
-OUTDATED = _gauge("certificate_hosts_outdated", "Hosts on which an old certificate is installed")
+OUTDATED = _gauge("certificate_hosts_outdated", "Hosts on which an outdated version of the certificate is installed")
 NOT_SERVED = _gauge(
     "certificate_hosts_not_served", "Hosts whose services did not serve the installed certificate at their last check"
 )
@@ -133,12 +139,12 @@ CRL_EXPIRY = _gauge(
     "Unix time at which a CRL on a host expires; services that use it then refuse all clients",
 )
 CRL_WARNING = _gauge(
-    "host_crl_warning_timestamp_seconds", "Unix time from which the expiry of a CRL on a host needs attention"
+    "host_crl_warning_timestamp_seconds", "Unix time from which an alert warns that a CRL on a host is about to expire"
 )
 TOKEN_EXPIRY = _gauge("token_expiry", "Days until a token expires")
 OUTAGE = _gauge(
     "next_outage_timestamp_seconds",
-    "Unix time at which visitors see the first error if nobody does anything; +Inf: not within 90 days",
+    "Unix time of the first predicted certificate outage if no action is taken; +Inf if none within 90 days",
 )
 
 

@@ -227,7 +227,7 @@ WEAKNESSES: Mapping[str, Weak] = {
         lambda rows, now: [row for row in rows if row.certificate.csr and _age_of_key(row, now) >= _OLD_KEY],
     ),
     "no_expiry": Weak(
-        "Records without a readable expiry date",
+        "Certificates without a readable expiry date",
         lambda rows, _now: [row for row in rows if row.life == NEVER],
     ),
 }

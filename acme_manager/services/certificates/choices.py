@@ -12,6 +12,7 @@ from acme_manager.config.http_stores import OWN
 from acme_manager.config.model import AUTO, IssuerConfig
 from acme_manager.dns.providers import Tier, lets_in
 from acme_manager.dns.solver import DnsSolvers
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.token import Token
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.access.owners import Owners
@@ -87,7 +88,7 @@ class RequestChoices:
         return IssuerChoice(
             name=config.name,
             description=config.description,
-            challenge=config.dns_challenge or config.http_challenge,
+            challenge=config.dns_challenge or display_name(config.http_challenge),
             error=finding.error if finding else "",
             paused=max((one.until for one in budget.pauses if not one.about), default=None),
             profiles=await self._profiles(config.name) if finding and finding.ok else {},

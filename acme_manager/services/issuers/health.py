@@ -61,8 +61,8 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
     def _warnings(self) -> Iterator[str]:
         if self.own_end is not None:
             yield (
-                f"the CA's own certificate expires on {self.own_end:%-d %b %Y}, and all that it issues with it: "
-                "the CA needs a new one"
+                f"the CA's own certificate expires on {self.own_end:%-d %b %Y}, and no certificate that it issues is "
+                "valid beyond that date: renew the CA certificate"
             )
         if self.withdrawn:
             names, number = ", ".join(f"'{name}'" for name in sorted(self.withdrawn)), sum(self.withdrawn.values())
@@ -85,7 +85,10 @@ class IssuerFindings:
     def __init__(self, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
         self._findings: dict[str, IssuerFinding] = {}
-        gauge, told = partial(Gauge, registry=registry), "1 while the CA or our account there is unavailable"
+        gauge, told = (
+            partial(Gauge, registry=registry),
+            "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used",
+        )
         self._gauge = gauge("acme_manager_issuer_config_error", told, ["issuer"])
         told = "Certificates with a profile that the CA no longer offers, so that they can't be renewed"
         self._withdrawn = gauge("acme_manager_issuer_withdrawn_profile_certificates", told, ["issuer"])
@@ -170,7 +173,9 @@ class IssuerHealth:
         error: AcmeManagerError | None = None
         needs = dict[str, Any]()
         try:
-            with ending_after(_PATIENCE, DirectoryUnavailable(f"no answer within {_PATIENCE:g} s")) as scope:
+            with ending_after(
+                _PATIENCE, DirectoryUnavailable(f"the CA did not respond within {_PATIENCE:g} s")
+            ) as scope:
                 await issuer.check(scope.deadline)
                 facts = await issuer.facts(scope.deadline)
                 since = from_milliseconds(facts.new_ca_since) if facts.new_ca_since else None
@@ -188,11 +193,18 @@ class IssuerHealth:
             known, warned = (before.error, before.warning) if before else ("", "")
             now = self._findings.note(name, error, **needs)
             if now.error not in {"", known}:
-                _log.warning("issuer unavailable", issuer=name, error=now.error, told=now.cause)
+                _log.warning(
+                    "issuer unavailable: its certificates can't be issued or renewed",
+                    issuer=name,
+                    error=now.error,
+                    told=now.cause,
+                )
             if known and now.ok:
                 _log.info("issuer healthy again", issuer=name)
             if now.warning not in {"", warned}:
-                _log.warning("renewals will fail", issuer=name, reason=now.warning, told=now.warning_key)
+                _log.warning(
+                    "renewals with this issuer will fail", issuer=name, reason=now.warning, told=now.warning_key
+                )
 
     async def _look_through(self, name: str, since: datetime | None) -> tuple[Counter[str], int, datetime | None]:
         """Look through an issuer's certificates; `since` is when it began to use this CA, if there was another before.

@@ -73,7 +73,10 @@ class HouseCa:
         known, version = await records.get()
         if (bundle := with_successor(known or "", now, config.crl_base_url)) != known:
             await records.put(bundle, expected=version)
-            _log.info("the CA of the house has a new certificate", certificates=len(authorities(bundle)))
+            _log.info(
+                "created a new root or intermediate certificate for the private CA",
+                certificates=len(authorities(bundle)),
+            )
         if not authorities(bundle):  # a root elsewhere has yet to sign
             return {"certificates": 0}
         signs = signing(bundle, now, await self._ca_records.retired_roots())
@@ -158,6 +161,8 @@ async def ending_lists(base: Base) -> Findings:
         begin, end = crl.last_update_utc, crl.next_update_utc
         if end and (end <= now or ends_soon(begin, end, now)):
             name, command = crl.issuer.rfc4514_string(), "acme-manager-server storage ca-signed root.crl"
-            told = f"that of {name} ends on {end:%-d %b %Y}, and servers then refuse all clients"
-            found["expiry CRL"] = f"{told}: have it make another, in PEM, and run {command}"
+            told = (
+                f"the CRL of the offline root {name} expires on {end:%-d %b %Y}, and services then refuse all clients"
+            )
+            found["expiry CRL"] = f"{told}: create a new CRL in PEM with the root key, and run {command}"
     return found

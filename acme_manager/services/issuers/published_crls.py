@@ -32,7 +32,10 @@ async def find_crl(issuers: Issuers, key_id: str) -> bytes:
         crls = await trio.to_thread.run_sync(_der_by_key_id, trust.revoked)
         if key_id.lower() in crls:
             return crls[key_id.lower()]
-    raise failure or NotFound("no private CA of this server has this key identifier")
+    raise failure or NotFound(
+        "no private CA of this server has this key identifier: use the CRL URL from the certificate's CRL "
+        "distribution point"
+    )
 
 
 @lru_cache(_CACHED_BUNDLES)

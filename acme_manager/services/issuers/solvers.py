@@ -19,6 +19,7 @@ from typing_extensions import override
 from acme_manager.config.http_stores import NEEDED, STORES, HttpStoreConfig, MemcachedConfig, WebrootConfig
 from acme_manager.dns.challenge import CHALLENGE_TYPE, PERSIST_TYPE, split_method
 from acme_manager.dns.solver import DnsSolvers
+from acme_manager.domain.http_challenge import BUILTIN, display_name
 from acme_manager.domain.keys import general_name, key_to_pem
 from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
@@ -47,7 +48,7 @@ class Responders(msgspec.Struct, frozen=True, kw_only=True):
         if name in self.own:
             return self.own[name]
         if name not in STORES:
-            known = [*self.own, *STORES]
+            known = [*map(display_name, self.own), *STORES]
             told = f"unknown http_challenge '{name}'; this server supports: {', '.join(known)}"
             raise InvalidRequest(told + did_you_mean(name, known), "http_challenge")
         if not isinstance(config, STORES[name]):
@@ -93,7 +94,9 @@ class DnsMethods(msgspec.Struct, frozen=True):
         method, provider = split_method(dns_challenge)
         if method != CHALLENGE_TYPE and not self.settings.common.experimental:
             raise InvalidRequest(
-                f"{method} is experimental, and not enabled on this server (common.experimental)", "dns_challenge"
+                f"{method} is experimental, and not enabled on this server: choose another challenge, or ask an "
+                "administrator to set common.experimental to true",
+                "dns_challenge",
             )
         if method == PERSIST_TYPE:
             return self.dns.persistent(self.clock)
@@ -187,7 +190,10 @@ class _SharedChallenges:
         own = list(filter(self._is_own, traces))
         self._stop(dict(map(self._entry, own)))
         if len(own) < len(traces):
-            raise ChallengeFailed(f"the challenge was presented by another method, before {self.name} was configured")
+            raise ChallengeFailed(
+                f"the challenge response can't be removed: it was published with another method, before {self.name} "
+                "was configured"
+            )
 
     def _stop(self, entries: Mapping[str, bytes]) -> None:
         """Remove these responses, except those that another order has replaced since."""
@@ -200,7 +206,7 @@ class _SharedChallenges:
 class HttpChallenges(_SharedChallenges):
     """A Solver for http-01 (RFC 8555 section 8.3)."""
 
-    type, name = "http-01", "kvring"
+    type, name = "http-01", BUILTIN
 
     async def answer(self, token: str) -> str:
         """Return the key authorization for a token. Raises ChallengeNotFound."""

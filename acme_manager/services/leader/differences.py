@@ -24,8 +24,8 @@ _SHOWN = timedelta(days=1)
 _MOST = 20  # keys in each list: all lists must fit into one entry of the shared map
 _NAMED = 3  # of them, in a sentence
 _WORDS = {
-    "back": "back that had been deleted or revoked",
-    "older": "older than before",
+    "back": "that reappeared after deletion or revocation",
+    "older": "reverted to an older version",
     "lost": "lost",
 }
 
@@ -65,13 +65,17 @@ class ResyncMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         prefix = "acme_manager_storage_resync"
         gauge, counter = partial(Gauge, registry=registry), partial(Counter, registry=registry)
-        told = "Unix time at which this node, as the leader, last compared the shared map with storage"
+        told = "Unix time at which this node, as the leader, last compared the cluster state with storage"
         self._last = gauge(f"{prefix}_last_success_timestamp_seconds", told)
-        self._seconds = gauge(f"{prefix}_duration_seconds", "Duration of that comparison with storage")
-        self._found = gauge(f"{prefix}_secrets", "Secrets checked in that comparison with storage", ["kind"])
-        told = "Times that storage went back to an older state, such as a restored snapshot"
+        self._seconds = gauge(
+            f"{prefix}_duration_seconds", "Duration in seconds of the last comparison of the cluster state with storage"
+        )
+        self._found = gauge(
+            f"{prefix}_secrets", "Secrets checked in the last comparison of the cluster state with storage", ["kind"]
+        )
+        told = "Times that storage went back to an older state, for example because a snapshot was restored"
         self.rollbacks = counter("acme_manager_storage_setbacks", told)
-        told = "Differences between storage and the shared map that were found and resolved"
+        told = "Differences between storage and the cluster state that were found and resolved"
         self._changes = counter(f"{prefix}_changes", told, ["kind", "change"])
 
     def note(self, done: Resync) -> None:
@@ -120,10 +124,18 @@ class StorageRollbacks:
         found = tuple(_differences(known, done))
         first = tuple(replace(some, keys=some.keys[:_MOST]) for some in found)
         rollback = StorageRollback(at=self._clock.now(), found=first)
-        _log.warning("storage compared after it went back", result=str(rollback))
+        _log.warning(
+            "storage went back to an older state, probably by a restore; check the listed differences",
+            result=str(rollback),
+        )
         for some in found:
             async for key in Gently(some.keys):
-                _log.warning("record differs after storage went back", kind=some.kind, key=key, change=some.change)
+                _log.warning(
+                    "record changed because storage went back to an older state",
+                    kind=some.kind,
+                    key=key,
+                    change=some.change,
+                )
         self._entries.put("", rollback)
 
     def latest(self) -> StorageRollback | None:
@@ -138,7 +150,7 @@ class StorageRollbacks:
         rollback = self.latest()
         if rollback is None:
             return {}
-        return {"restored": f"{rollback}. Shown until {rollback.at + _SHOWN:%Y-%m-%d %H:%M} UTC"}
+        return {"restored": f"{rollback}. This notice is shown until {rollback.at + _SHOWN:%Y-%m-%d %H:%M} UTC"}
 
 
 def _differences(known: Mapping[str, Collection[str]], done: Resync) -> Iterator[DifferingKeys]:

@@ -124,7 +124,7 @@ class ChangeNotes:
     async def _paths_in(self, record: str) -> Collection[str]:
         found = (await self._storage.get(record)).value or {}
         if not isinstance(text := found.get("secrets"), str):
-            raise ValueError(f"the notes in {record} can't be read")
+            raise ValueError(f"the change list in {record} can't be read")
         return text.split("\n")
 
     async def cut(self) -> Sequence[str]:
@@ -151,7 +151,11 @@ class ChangeNotes:
             self._begin_record()
             return
         except StorageDenied as error:
-            _log.error("changes of certificates not noted: a node that starts may see them late", error=error)
+            _log.error(
+                "storage denied writing the change list of the index snapshot, so a starting node may see recent "
+                "changes late; check the Vault policy",
+                error=error,
+            )
         self._paths = paths
         self._noted |= due
         if len(paths) >= _NOTED:
@@ -248,16 +252,22 @@ class Picture:
                 break
             # A leader has just replaced it, and removed what it no longer needs.
         if trouble:
-            _log.warning("picture of the certificates not used, reading every secret", reason=trouble)
+            _log.warning(
+                "index snapshot not used, reading every certificate from storage instead; this start takes longer",
+                reason=trouble,
+            )
         return found
 
     async def _read(self, record: Mapping[str, Any]) -> StorageContent:
         """Return the picture with that head. Raises ValueError with the reason if it can't be trusted."""
         if record.get("layout") != _LAYOUT:
-            raise ValueError("another release has written it")
+            raise ValueError("the snapshot was written by another release")
         head = msgspec.convert(record, PictureHead)
         if head.storage != await self.identity():
-            raise ValueError("it is of another storage, or an older release may have led the cluster since")
+            raise ValueError(
+                "the snapshot belongs to different storage, or an older release may have been the leader since it "
+                "was written"
+            )
         noted = {path.removeprefix(self.path_of("")) for paths in await self.notes.read() for path in paths}
         texts, keys_in = dict[str, bytes](), dict[str, Collection[str]]()
         for layer in head.layers:
@@ -324,7 +334,11 @@ class Picture:
             if head.version or (possible and self.notes.term > 1):
                 await self._claim((possible and head.value) or _NONE, head.version)
         except StorageDenied as error:
-            _log.warning("no picture of the certificates: each start reads every secret", error=str(error))
+            _log.warning(
+                "storage denied access to the index snapshot, so every start reads all certificates and takes "
+                "longer; check the Vault policy",
+                error=str(error),
+            )
             self._denied = True
 
     async def discard(self) -> None:
@@ -363,7 +377,10 @@ class Picture:
         elif self.notes.on:
             for key in self._changed:  # also without a write, such as what somebody has removed by hand
                 self.notes.expect(self.path_of(key))
-        return {"certificates": self._layers[0].entries if self._layers else 0, "later changes": len(self._changed)}
+        return {
+            "certificates": self._layers[0].entries if self._layers else 0,
+            "changes since the snapshot": len(self._changed),
+        }
 
     async def _write(self, identity: str) -> None:
         if not self.notes.on:
@@ -380,7 +397,7 @@ class Picture:
             record = msgspec.to_builtins(head)
             self._version = await self.base.storage.put(self.head_path, record, expected=self._version)
         except StaleVersion:
-            _log.warning("picture of the certificates replaced by somebody else, making another")
+            _log.warning("index snapshot was overwritten by another process, writing a new snapshot")
             self._layers, self._version = (), (await self.base.storage.get_current(self.head_path)).version
             return
         except AcmeManagerError:
@@ -433,4 +450,4 @@ def _unpack(text: str) -> dict[str, bytes]:
     try:
         return _decoder.decode(zlib.decompress(base64.b64decode(text, validate=True)))
     except zlib.error as error:
-        raise ValueError(f"a part is damaged: {error}") from error
+        raise ValueError(f"a part of the snapshot is damaged: {error}") from error

@@ -148,7 +148,10 @@ class Reconciler:
 
     def so_far(self) -> Mapping[str, int]:
         """Return how far the comparison under way is, for people."""
-        return {"certificates compared so far": self._latest.certificates, "in all": len(self.base.state.certificates)}
+        return {
+            "certificates compared so far": self._latest.certificates,
+            "certificates in total": len(self.base.state.certificates),
+        }
 
     async def _compare_all(self, done: Resync, *, gently: bool) -> None:
         self._begun += 1
@@ -227,13 +230,15 @@ class Reconciler:
             stored = stored_from_json(value)
             proper = keys.certificate_key(self.base.prefix, stored.certificate.id)
         except (ValueError, AcmeManagerError) as error:
-            _log.warning("secret is not one of our certificates, ignored", key=key, error=str(error))
+            _log.warning(
+                "ignoring a secret in storage that is not a valid certificate record", key=key, error=str(error)
+            )
             return
         if without_pasted_keys(value) is not value:
             self.lifecycle.pasted_keys.found(key, stored.certificate.id)
         if key != proper:
             if keys.old_named_id_from_key(self.base.prefix, key) != stored.certificate.id:
-                _log.warning("secret is in the wrong place, ignored", key=key, belongs=proper)
+                _log.warning("ignoring a certificate that is stored at the wrong path", key=key, belongs=proper)
                 return
             await self._migrate(key, proper, stored)
         id = stored.certificate.id.key
@@ -248,7 +253,11 @@ class Reconciler:
             try:
                 self.base.state.publish(stored.certificate)
             except InvalidRequest as error:
-                _log.warning("certificate's name is too long to be shared, ignored", key=key, error=str(error))
+                _log.warning(
+                    "ignoring a stored certificate whose name is too long; it won't be listed or renewed",
+                    key=key,
+                    error=str(error),
+                )
                 return
             done.certificates_changed.append(stored.certificate.id.key)
 
@@ -279,7 +288,7 @@ class Reconciler:
         try:
             await self.base.storage.put(proper, stored_to_json(stored), expected=0)
         except StaleVersion:
-            _log.warning("old copy of a named certificate ignored", key=key, newer=proper)
+            _log.warning("ignoring an outdated copy of a certificate at its former storage path", key=key, newer=proper)
             return
         await self.base.storage.delete(key)
         _log.info("named certificate moved to its current path", key=key, path=proper)
@@ -292,7 +301,7 @@ async def _retry_forever(step: Callable[[], Awaitable[T]]) -> T:
             return await step()
         except AcmeManagerError as error:
             pause = next(pauses)
-            _log.error("state not read from storage", error=error, retry_in=pause)
+            _log.error("can't load certificates and tokens from storage, will retry", error=error, retry_in=pause)
             await trio.sleep(pause)
 
 
@@ -328,7 +337,10 @@ class TokenReconciler:
         """Limit a token's reading again: while releases mixed, a leader of the first one has replaced it."""
         with suppress(StaleVersion):  # the next comparison does it
             await self.base.storage.put(key, token_to_secret(token), expected=version)
-            _log.info("token limited in reading again", id=token.id)
+            _log.info(
+                "restored the read restriction of a token, which a leader with an older release had dropped",
+                id=token.id,
+            )
 
     def _publish(self, done: Resync, known: Token | None, stored: Token) -> Token | None:
         """Publish a token if it has changed, and return it as it is then; None if it can't be shared."""
@@ -339,7 +351,11 @@ class TokenReconciler:
             try:
                 self.base.state.tokens.publish(token.id, token)
             except InvalidRequest as error:
-                _log.warning("token's ID is too long to be shared, ignored", id=token.id, error=str(error))
+                _log.warning(
+                    "ignoring a stored token whose ID is too long; the token can't be used",
+                    id=token.id,
+                    error=str(error),
+                )
                 return None
             done.tokens_changed.append(token.id)
         return token
@@ -352,9 +368,13 @@ class TokenReconciler:
             try:
                 await self.base.storage.delete(key)
             except StorageDenied as error:  # the latest one counts in any case
-                _log.warning("older secret of a token not deleted", key=key, error=str(error))
+                _log.warning(
+                    "storage denied deleting a token's previous secret; check the Vault policy",
+                    key=key,
+                    error=str(error),
+                )
             else:
-                _log.info("older secret of a token deleted", key=key)
+                _log.info("deleted a token's previous secret from storage", key=key)
 
     async def _withdraw_if_gone(self, done: Resync, token: Token) -> None:
         key = keys.token_key(self.base.token_prefix, token.username, token.id)
@@ -384,9 +404,9 @@ async def _read_token(base: Base, id: str, places: Sequence[str]) -> tuple[Seque
         if secret.value:
             token = token_from_json(id, secret.value)
             if places[0] != (proper := keys.token_key(base.token_prefix, token.username, id)):
-                raise ValueError(f"it belongs at {proper}")
+                raise ValueError(f"the token should be stored at {proper}")
     except (ValueError, InvalidRequest) as error:
-        _log.warning("secret is not a token, ignored", key=places[0], error=str(error))
+        _log.warning("ignoring a secret in storage that is not a valid token record", key=places[0], error=str(error))
         return places, secret, None
     return places, secret, token
 
@@ -449,7 +469,7 @@ class StatePreload:
 
     async def run(self) -> None:
         """Return once this node has its state, from whom ever."""
-        told = Told(_log, "state not read from storage")
+        told = Told(_log, "can't load certificates and tokens from storage, will retry")
         while not self.base.state.loaded.is_set():
             with trio.move_on_after(_PATIENCE):
                 await self.base.state.loaded.wait()
@@ -485,7 +505,9 @@ class StatePreload:
                 if key == keys.certificate_key(self.base.prefix, certificate.id):
                     found.append(certificate)
             except (ValueError, AcmeManagerError) as error:
-                _log.debug("secret is not one of our certificates, ignored", key=key, error=str(error))
+                _log.debug(
+                    "ignoring a secret in storage that is not a valid certificate record", key=key, error=str(error)
+                )
 
 
 _MOST = SECRET - 16 * 1024  # bytes
@@ -540,7 +562,10 @@ class KeptEntries:
             for key, value in sorted(self.base.ring.items(prefix)):
                 size += len(json.dumps([key, value.decode()])) + 2
                 if size > _MOST:
-                    _log.warning("too many entries of the shared map to store them all", stored=len(found))
+                    _log.warning(
+                        "cluster state is too large to save completely; the unsaved entries are lost if all nodes stop",
+                        stored=len(found),
+                    )
                     return found
                 found[key] = value.decode()
         return found

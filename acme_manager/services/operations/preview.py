@@ -22,6 +22,7 @@ from acme_manager.domain import budget
 from acme_manager.domain.budget import ACCOUNT, Bucket
 from acme_manager.domain.caa import CaaVerdict
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.limits import FEW_ORDERS, Speed, speed_for, time_for_orders
 from acme_manager.domain.names import Identifier, zone_of
 from acme_manager.domain.operation import MOST_FAILURES, Failure, Operation, OperationKind, key_type_of
@@ -350,7 +351,7 @@ async def _names(
 
 
 def _challenge(dns: str, http: str) -> str:
-    return f"dns_challenge '{dns}'" if dns else f"http_challenge '{http}'" if http else "no challenge"
+    return f"dns_challenge '{dns}'" if dns else f"http_challenge '{display_name(http)}'" if http else "no challenge"
 
 
 def _in_words(to: str, verdict: CaaVerdict, names: Sequence[Identifier]) -> str:

@@ -91,7 +91,9 @@ class PrivateCas:
         """Return the private CA behind an issuer."""
         ca = self._by_issuer().get(issuer)
         if ca is None:
-            raise NotFound(f"there is no issuer '{issuer}' with a private CA")
+            raise NotFound(
+                f"issuer '{issuer}' does not exist or is not a private CA: choose an issuer of the type 'vault-pki'"
+            )
         return ca
 
     def _by_issuer(self) -> dict[str, EngineCa]:
@@ -138,7 +140,10 @@ class PrivateCas:
         _refuse_ca(published, certificate.serial_number, "certificate")
         if published.issuer_of(certificate) is None:
             signer = certificate.issuer.rfc4514_string()
-            message = f"the certificate was not signed by the CA of issuer '{issuer}'. It names the issuer {signer}"
+            message = (
+                f"the certificate was not signed by the CA of issuer '{issuer}', but by {signer}: revoke it through "
+                "the issuer of that CA"
+            )
             raise InvalidRequest(message, "certificate")
         return await self._revoke(ca, certificate, "certificate")
 
@@ -157,7 +162,10 @@ class PrivateCas:
         now = self._base.clock.now()
         signers = [signer for signer in published.crl_signers if signer.certificate.not_valid_after_utc > now]
         if not signers:
-            raise Conflict(f"the PKI engine '{ca.path}' has no valid CA that can sign a CRL")
+            raise Conflict(
+                f"the PKI engine '{ca.path}' has no valid CA that can sign a CRL: check that its issuer has a key, "
+                "has not expired, and has keyUsage cRLSign"
+            )
         unlisted = [signer for signer in signers if signer.crl and serial not in signer.crl.serials]
         if unlisted and not force:
             raise InvalidRequest(
@@ -250,7 +258,10 @@ class PrivateCas:
             raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {wanted[:64]}")
         if not root.retired:
             if self._base.ring.format() < formats.RETIRED_ROOTS:
-                raise Conflict("retiring a root needs this release on all nodes: the others would still serve the root")
+                raise Conflict(
+                    "retiring a root needs this release on all nodes, because older nodes would still serve the "
+                    "root: upgrade all nodes first"
+                )
             if ca.built_in:
                 await self._require_newer_root(published, root)
             else:
@@ -273,7 +284,7 @@ class PrivateCas:
         newest = newest_root(bundle or "")
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
         if newest == root.certificate or not any(is_issued_by(signer, newest) for signer in intermediates):
-            raise Conflict(f"the CA would have nothing to sign with after {root.name}. Create a new root first")
+            raise Conflict(f"the private CA can't issue certificates without {root.name}. Create a new root first")
 
     async def _require_unused(self, ca: EngineCa, published: Published, root: Authority) -> None:
         """Raise Conflict if hosts would refuse a current certificate. If any is under an old root, the oldest are."""
@@ -288,7 +299,8 @@ class PrivateCas:
             if await self._depends_on(record, published, root):
                 raise Conflict(
                     f"hosts would refuse certificates that are in use under {root.name}, such as '{record.key}'. "
-                    "Renew them once the new root signs. If the root's key has leaked, set 'force' and renew afterwards"
+                    "Renew these certificates once the new root has started signing. If the root's key has leaked, "
+                    "set 'force' and renew afterwards"
                 )
 
     async def _depends_on(self, record: Certificate, published: Published, root: Authority) -> bool:

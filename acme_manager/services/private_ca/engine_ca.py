@@ -72,7 +72,10 @@ class EngineCa:
         try:
             result = await self.recovery.restore_from(crl)
         except (IssuanceFailed, Conflict) as error:
-            self._restore_error = f"an agent's CRL has revocations that a restore has lost, but {error}"
+            self._restore_error = (
+                "an agent's CRL lists revocations that were lost in a storage restore, and they can't be recovered: "
+                f"{error}"
+            )
             self._restore_error_until = trio.current_time() + _LOST_ALERT_SECONDS
             raise
         if result.restored:
@@ -102,7 +105,7 @@ class EngineCa:
         if build_error:
             return f"the CRL can't be built, so hosts get no new revocations: {build_error}"
         if self._reconcile_error:
-            return f"the CRL lacks revoked certificates: {self._reconcile_error}"
+            return f"some revoked certificates are missing from the CRL: {self._reconcile_error}"
         if self._restore_error and trio.current_time() < self._restore_error_until:
             return self._restore_error
         return self._overdue_crl(published) if published else None

@@ -113,7 +113,10 @@ class Publication:
 
     async def _read_if_changed(self) -> Published:
         if self._built_in and not await self.is_set_up():
-            raise Unavailable("the private CA is not set up yet. The leader does that within a minute of its start")
+            raise Unavailable(
+                "the private CA is not set up yet. The leader creates it within a minute after starting: try again "
+                "shortly"
+            )
         version = await self._records.version()
         authorities, signers = await self._read_authorities()
         state = (version, authorities, signers)

@@ -89,7 +89,10 @@ class CaRevoker:
     async def revoke_serials(self, authority: Authority, entries: Mapping[int, datetime]) -> None:
         """Add serial numbers that the engine has no certificates for to the CRL of a CA. Also raises Conflict."""
         if self._storage_format() < formats.CRL_ADDITIONS:
-            raise Conflict("revoking a serial number without its certificate needs this release on all nodes")
+            raise Conflict(
+                "revoking a serial number without its certificate needs this release on all nodes: upgrade all "
+                "nodes, or revoke the certificate by its PEM"
+            )
         try:
             await store_additions(self._engine, self._records, authority, entries)
         except AccountRefused as error:
@@ -138,9 +141,15 @@ class CaRevoker:
     def _not_listed(self, request: _Request, published: Published) -> RevocationFailed:
         issuer = published.issuer_of(request.certificate)
         if request.expired:
-            reason = "the PKI engine considers it expired. Correct the clock of the storage, and try again"
+            reason = (
+                "the PKI engine treats the certificate as expired. Correct the clock of the storage server, and try "
+                "again"
+            )
         elif issuer is not None and issuer.crl is None:
-            reason = f"the PKI engine can't sign a CRL for {issuer.name}. That CA needs its key, and keyUsage cRLSign"
+            reason = (
+                f"the PKI engine can't sign a CRL for {issuer.name}. Check that the engine has that CA's key, and "
+                "that the CA certificate has keyUsage cRLSign"
+            )
         else:
             reason = (
                 f"the PKI engine has not rebuilt the CRL. Allow 'read' on \"{self._path}/crl/rotate\" in the policy of "

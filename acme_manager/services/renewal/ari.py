@@ -148,10 +148,16 @@ class AriPolling:
         try:
             await self._ask(key)
         except AcmeManagerError as error:  # this node is no longer the leader
-            _log.warning("renewal window not saved", key=key, error=str(error))
+            _log.warning(
+                "the CA's suggested renewal window (ARI) was not saved; the current renewal date stays",
+                key=key,
+                error=str(error),
+            )
             self._held[key] = self._clock.now() + _RARELY
         except Exception:  # noqa: BLE001 a bug or an unexpected record must not stop the renewals
-            _log.exception("renewal window not fetched", key=key)
+            _log.exception(
+                "the CA's suggested renewal window (ARI) was not fetched; the current renewal date stays", key=key
+            )
             self._held[key] = self._clock.now() + _RARELY
         finished(key)
 
@@ -160,7 +166,9 @@ class AriPolling:
         try:
             facts = await self._issuers.facts_of(issuer, _PATIENCE)
         except Exception:  # noqa: BLE001 a bug must not stop the renewals
-            _log.exception("could not determine whether a CA has renewal windows", issuer=issuer)
+            _log.exception(
+                "could not determine whether the CA supports renewal information (ARI), will retry", issuer=issuer
+            )
             return
         if facts and facts.renewal_info:
             del self._silent[issuer]
@@ -188,7 +196,12 @@ class AriPolling:
             said = str(error) or f"no response within {_PATIENCE:g} s"
             level = logging.DEBUG if known.ask_failures else logging.INFO
             _log.log(
-                level, "renewal window not fetched", key=key, issuer=issuer, error=said, again_in=pause.total_seconds()
+                level,
+                "the CA's suggested renewal window (ARI) was not fetched; the current renewal date stays",
+                key=key,
+                issuer=issuer,
+                error=said,
+                again_in=pause.total_seconds(),
             )
             changes = {"ask_at": self._clock.now() + pause, "ask_failures": known.ask_failures + 1}
             self._keep(key, leaf, {"ari_id": id, **changes})
@@ -215,7 +228,7 @@ class AriPolling:
         before = known.of(leaf).ari if known else None
         if before is not None and before != ari:
             _log.info(
-                "renewal window changed",
+                "the CA changed its suggested renewal window (ARI)",
                 key=key,
                 start=ari.start,
                 end=ari.end,
@@ -271,7 +284,10 @@ class CrlWorker:
     @staticmethod
     def counter(registry: CollectorRegistry) -> Counter:
         """Create the metric for `results`."""
-        told = "Certificates looked up in the CRL of a CA without renewal information: good, revoked, or unknown"
+        told = (
+            "Revocation checks against the CRL of CAs without renewal information (ARI), by result: good, revoked "
+            "or unknown"
+        )
         return Counter(f"{PREFIX}_crl_lookups", told, ["issuer", "result"], registry=registry)
 
     async def __call__(self) -> None:
@@ -324,7 +340,12 @@ class CrlWorker:
                 )
                 return await aside(len(crl) > _SMALL, revoked_in, crl, source.key, serials, self.base.clock.now())
             except (AcmeManagerError, ValueError) as error:
-                _log.warning("CRL not read", issuer=source.issuer, url=url, error=str(error))
+                _log.warning(
+                    "the CA's CRL can't be read, so revoked certificates may go unnoticed",
+                    issuer=source.issuer,
+                    url=url,
+                    error=str(error),
+                )
         return None
 
     async def _list_of(self, source: _Source) -> bytes:
@@ -333,7 +354,7 @@ class CrlWorker:
         for one in REVOKED.findall(trust.revoked) if trust else ():
             if (crl := x509.load_pem_x509_crl(one.encode())).is_signature_valid(key):
                 return crl.public_bytes(Encoding.DER)
-        raise ValueError("the CA has none")
+        raise ValueError("the private CA has no CRL")
 
     async def _mark(self, revoked: Certificate, how: Revocation) -> None:
         """Have a certificate renewed, unless that has happened meanwhile: with another key if others know this one.
@@ -345,7 +366,13 @@ class CrlWorker:
         if stored is None or present is None or present.fingerprint != revoked.fingerprint:
             return
         issuer, at = revoked.actual_issuer, how.at
-        _log.warning("certificate revoked by its CA", key=revoked.key, issuer=issuer, revoked=at, leaked=how.leaked)
+        _log.warning(
+            "certificate revoked by its CA, scheduling a replacement",
+            key=revoked.key,
+            issuer=issuer,
+            revoked=at,
+            leaked=how.leaked,
+        )
         if how.leaked:
             self.revoked.note_leaked(stored)
         said = Suggestion(start=at, end=at + timedelta(seconds=1), revoked=True)

@@ -173,15 +173,15 @@ def _describe(
     elif planned is None:
         view |= {
             "code": "unknown",
-            "reason": "its record has no readable expiry date, so it is not renewed automatically",
+            "reason": "the certificate has no readable expiry date, so it is not renewed automatically",
         }
     else:
         view |= {"due": rfc3339(planned.due), "code": planned.code, "reason": planned.reason}
         view["window"] = {"start": rfc3339(planned.start), "end": rfc3339(planned.end)}
     if not configured:
         why = (
-            f"issuer '{certificate.next_issuer}' is not configured: the certificate is not renewed until it is,"
-            " or until the issuer is changed"
+            f"issuer '{certificate.next_issuer}' is not configured, so the certificate is not renewed: add the "
+            "issuer to config.yml, or change the certificate's issuer"
         )
         view |= {"code": "no_issuer", "reason": why}
     if demands.new_key or (certificate.csr and (certificate.revoked_at or state.cause == REFUSED_KEY)):

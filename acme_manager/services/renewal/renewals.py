@@ -67,7 +67,7 @@ class RenewalMetrics:
         self.deferred = gauge(f"{PREFIX}_renewals_deferred", told, ["issuer"])
         self.renewals = counter(f"{PREFIX}_renewals", "Successful renewals", ["issuer"])
         self.failures = counter(f"{PREFIX}_renewal_failures", "Failed renewals, by cause", ["issuer", "cause"])
-        told = "Renewal windows that a CA has moved to before the one that it had given"
+        told = "Times that a CA moved a certificate's suggested renewal window (ARI) to an earlier time"
         self.moved = counter(f"{PREFIX}_renewal_windows_moved", told, ["issuer"])
         self._causes, self._renewed = Tally[str](), 0
 
@@ -155,7 +155,10 @@ class Renewals:
             self._touched.add_all(self._state.certificates.keys())
         await _in_batches(self._touched.take(), self._schedule)
         if self._forgotten:
-            _log.warning("failures forgotten that a clock which was ahead has noted", certificates=self._forgotten)
+            _log.warning(
+                "discarded renewal failures that are dated in the future; a node's clock was probably ahead",
+                certificates=self._forgotten,
+            )
             self._forgotten = 0
         due = [key async for key in Gently(self._agenda.pop_due(now.timestamp()))]
         looked_at = await _in_batches(due, self._look)
@@ -391,14 +394,18 @@ class Renewals:
         certificate, now = self._state.certificates.get(key), self._clock.now()
         planned = None if certificate is None else self._plans.plan(certificate, now)
         if planned is not None and planned.due <= now:
-            _log.warning("the new certificate is due for renewal already: is the clock right?", key=key)
+            _log.warning("the new certificate is already due for renewal; check this node's clock", key=key)
             self._held[key] = now + _AT_LEAST
 
     def _publish(self, key: str, state: RenewalState) -> None:
         try:
             self._state.publish_renewal(key, state)
         except AcmeManagerError as error:  # this node is about to learn that it is no longer the leader
-            _log.warning("renewal state not published", key=key, error=str(error))
+            _log.warning(
+                "renewal status not shared with the other nodes, which may show an outdated status",
+                key=key,
+                error=str(error),
+            )
             self._held[key] = self._clock.now() + _SOON
 
     def _show(self, now: datetime) -> int:
@@ -424,7 +431,7 @@ async def _in_batches(keys: Iterable[str], work: Callable[[str], None]) -> int:
         try:
             work(key)
         except Exception:  # noqa: BLE001 an unforeseen record must not keep the others from being renewed
-            _log.exception("renewal can't be planned, skipped", key=key)
+            _log.exception("internal error while scheduling a renewal, skipped the certificate", key=key)
         if number % _BATCH == 0:
             await trio.lowlevel.checkpoint()
     return number

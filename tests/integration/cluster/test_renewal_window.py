@@ -83,7 +83,7 @@ async def knows_the_window(node: Node) -> bool:
 async def is_renewed(node: Node) -> bool:
     (listed,) = await metadata(node)
     renewal = listed["renewal"]
-    return listed.get("renewal_count") == 1 and "because it has just been renewed" in renewal["reason"]
+    return listed.get("renewal_count") == 1 and "because the certificate has just been renewed" in renewal["reason"]
 
 
 def ari_id(certificate: x509.Certificate) -> str:

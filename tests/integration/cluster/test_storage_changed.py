@@ -42,7 +42,7 @@ async def test_the_cluster_keeps_what_it_had_when_storage_is_not_what_it_was(tmp
             for node in cluster.nodes:
                 await eventually(partial(tells, node, "restored"))
                 said = (await parts_of(node))["restored"]
-                assert "back that had been deleted or revoked: 1 (alice/pebble/revoked.example.test)" in said
+                assert "that reappeared after deletion or revocation: 1 (alice/pebble/revoked.example.test)" in said
                 assert "certificates lost: 1 (alice/pebble/lost.example.test)" in said
             assert (await new_token(two)).status_code == 201
 

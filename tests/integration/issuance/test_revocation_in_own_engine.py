@@ -191,7 +191,7 @@ async def only_a_signed_crl_restores_revocations(bao: OpenBao, leader: CaNode) -
     earlier_crl = (await bao.api("POST", "pki/issuer/default/sign-revocation-list", request))["data"]["crl"]
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + MERGE_CRLS)
     assert (await report(crl=earlier_crl)).status_code == httpx.codes.INTERNAL_SERVER_ERROR
-    assert "a restore has lost" in (await leader.api.services.private_cas.crl_problems())["crl pki"]
+    assert "lost in a storage restore" in (await leader.api.services.private_cas.crl_problems())["crl pki"]
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
     assert (await report(crl=earlier_crl)).json()["restored"] == 1
     assert await leader.listed_serials() == before | {valid.serial_number, 7}

@@ -287,7 +287,7 @@ _REASONS = (
     ("no later than", "last moment"),
     ("(ARI)", "ari"),
     ("days before expiry", "window"),
-    ("in its record", "stored"),
+    ("stored with the certificate", "stored"),
     ("of its life", "share of life"),
     ("requested", "first"),
 )

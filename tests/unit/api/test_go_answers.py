@@ -52,10 +52,10 @@ MEANT: Mapping[str, Mapping[str, str]] = {
     },
     "a name that is refused is refused with what to do": {
         "create, bad domain": '400 invalid \'domain\' parameter: domain "a b" contains an invalid label "a b": '
-        "it must be a single name",
+        "enter a single domain name",
     },
     "labels that would have no effect are refused, so the next request is the first for its name": {
-        "create, bad labels": "400 'labels' must be like team=web,env=prod: 'env' is no key=value",
+        "create, bad labels": "400 'labels' must be like team=web,env=prod: 'env' is not a key=value pair",
         "create, unknown field": "201 application/json",
     },
     "each filter applies, also alone": {
@@ -111,7 +111,9 @@ MEANT: Mapping[str, Mapping[str, str]] = {
     "an address without anything is told in our words": {
         "page /api/v1/none": "404 There is nothing at this address",
         "page /none": "404 There is nothing at this address",
-        "a path with a slash at the end": "404 There is nothing at this address: remove the trailing slash, or add the missing last part of the path",
+        "a path with a slash at the end": (
+            "404 There is nothing at this address: remove the trailing slash, or add the missing last part of the path"
+        ),
     },
     "a wrong method is told the right ones": {"PATCH": "405 This URL does not support the HTTP method"},
     "repeated slashes mean one, without a redirect": {"two slashes": "200 application/json, 7 entries"},

@@ -73,10 +73,13 @@ async def test_a_code_that_was_used_or_is_late_lets_nobody_in_and_says_so() -> N
         for host in ("web-2", ""):
             status, problem = await join(api, used, host)
             assert status == 409
-            assert "has been used at" in problem["detail"]
+            assert "was already used at" in problem["detail"]
         clock.at += timedelta(hours=1)
         status, problem = await join(api, late)
-        assert (status, problem["detail"]) == (404, "the code is wrong, or older than an hour")
+        assert (status, problem["detail"]) == (
+            404,
+            "the code is wrong, or older than an hour: check for typing errors, or create a new code",
+        )
         assert len(api.services.tokens.list()) == 1
 
 

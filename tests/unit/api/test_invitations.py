@@ -21,7 +21,7 @@ async def test_an_invitation_works_once_and_for_an_hour() -> None:
         assert (answer.status_code, await answer.get_data(as_text=True)) == (200, "sealed")
         again = await api.client.post(f"/api/v1/invitation/{ID}")
         assert again.status_code == 409
-        assert "has been used at" in (await again.get_json())["detail"]
+        assert "was already used at" in (await again.get_json())["detail"]
         key = INVITATION.at(invitations.prefix, ID)
         assert (await invitations.storage.get(key, 1)).value is None
 

@@ -27,7 +27,8 @@ async def test_an_administrator_sees_what_would_be_done_and_why_and_nothing_is_d
             ("destroy", WEB, 1): "expired on 2026-10-25 12:00 UTC",
             ("revoke", WEB, 2): "expires on 2026-11-29 12:00 UTC, and is no longer needed",
             ("skip", "certificates/alice/notes", 0): (
-                "contains foreign data: version 1 has fields that are not ours: text"
+                "contains data that ACME Manager did not write: version "
+                "1 has fields that ACME Manager does not write: text"
             ),
         }
         assert api.world.ca.revoked == []

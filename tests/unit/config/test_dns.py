@@ -99,15 +99,15 @@ def test_a_zone_is_read(tmp_path: Path) -> None:
         (
             {"dns_credentials": {"x": {"provider": "p", "vault": "v", "zones": ["*.example"]}}},
             "dns_credentials.x.zones",
-            "must be the name of a zone",
+            "must be the name of a DNS zone",
         ),
-        ({"dns_zones": {"192.0.2.1": {}}}, "dns_zones.192.0.2.1", "must be the name of a zone"),
+        ({"dns_zones": {"192.0.2.1": {}}}, "dns_zones.192.0.2.1", "must be the name of a DNS zone"),
         ({"dns_zones": {"a.example": {"check": "all"}}}, "dns_zones.a.example.check", "authoritative, resolvers, none"),
         ({"dns_zones": {"a.example": {"servers": ["ns1"]}}}, "dns_zones.a.example.servers", "must be an IP address"),
         (
             {"dns_zones": {"a.example": {"wait": 5, "check": "none"}}},
             "dns_zones.a.example.wait",
-            "replaces every check",
+            "replaces the DNS propagation check",
         ),
     ],
 )

@@ -65,7 +65,7 @@ def test_two_sources_are_named(tmp_path: Path) -> None:
     said = complaints(
         tmp_path, f"{{embedded: {{secret_file: {tmp_path}/secret}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
     )
-    assert "only one may be set" in said["storage.embedded.secret_file"]
+    assert "keep only one of" in said["storage.embedded.secret_file"]
     assert "the variable ACME_MANAGER_STORAGE_SECRET" in said["storage.embedded.secret_file"]
 
 
@@ -77,7 +77,7 @@ def test_a_secret_that_is_none_is_refused_without_being_quoted(tmp_path: Path) -
 
 def test_there_is_one_storage(tmp_path: Path) -> None:
     said = complaints(tmp_path, f"{{vault: {VAULT}, embedded: {{}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
-    assert "remove the one without data" in said["storage.embedded"]
+    assert "keep the section that holds your data, and remove the other" in said["storage.embedded"]
 
 
 @pytest.mark.parametrize("members", ["10.0.0.1", "[10.0.0.1:8200]", "[a b]"])

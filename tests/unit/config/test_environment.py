@@ -114,7 +114,7 @@ def test_roots_for_issuers_that_can_not_be_loaded_are_complaints(tmp_path: Path)
 @pytest.mark.parametrize("switch", ["ACME_MANAGER_DNS_PROPAGATIONDISABLEANS", "ACME_MANAGER_DNS_PROPAGATIONRNS"])
 def test_a_fixed_wait_excludes_the_switches_of_the_checks(switch: str) -> None:
     said = wrong({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "5", switch: "true"})
-    assert "replaces every check" in said["ACME_MANAGER_DNS_PROPAGATIONWAIT"]
+    assert "replaces the DNS propagation check" in said["ACME_MANAGER_DNS_PROPAGATIONWAIT"]
     assert dns({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "0", switch: "true"}).propagation_wait == 0
 
 

@@ -286,7 +286,7 @@ def test_no_secret_is_in_a_repr(file: File) -> None:
         ("common", "cert_timeout", "240s", "a number of seconds without a unit, not text"),
         ("common", "renewal_windows", "tue", "must be a list, not text"),
         ("common", "renewal_windows", ["mon", "9:00-17:00"], "entry 2 has invalid days or hours: use days, hours"),
-        ("common", "renewal_windows", ["mon 10:00-25:00"], "from 00:00 to 23:59, and end"),
+        ("common", "renewal_windows", ["mon 10:00-25:00"], "must be 00:00 to 23:59, and the end"),
         ("common", "renewal_freezes", ["2026-12-20..2026-12-01"], "correct the year, or the order"),
         ("common", "renewal_freezes", [12], "entry 1 has invalid days"),
         ("common", "renewal_freezes", [date(2026, 12, 24)], "put it in quotes"),
@@ -299,9 +299,9 @@ def test_no_secret_is_in_a_repr(file: File) -> None:
         ("common", "http_client_retry_wait_min", 20, "not be above 'http_client_retry_wait_max', which is 10"),
         ("common", "http_client_retry_status_code", 429, "must be a list, not a number"),
         ("common", "http_client_debug", "no thanks", "true or false, not text"),
-        ("common", "rate_limit_window", "1d", "1d is 24h"),
+        ("common", "rate_limit_window", "1d", "write 24h for a day"),
         ("common", "rate_limit_window", 5, "has no unit: use 5s"),
-        ("common", "rate_limit_window", "-1h", "above zero"),
+        ("common", "rate_limit_window", "-1h", "a positive duration"),
         ("common", "rate_limit_max_requests", -1, "between 1 and"),
         ("common", "plugins", {"name": "p"}, "must be a list, not a mapping"),
         ("issuer.le", "name", "x", "unknown key; "),
@@ -351,14 +351,21 @@ def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
     file.common["api_keys"] += [{"hash": "abc", "purpose": "Bob"}, {"hash": hashed.upper()}]
     said = file.complaints()
     assert "64 hex digits" in said["common.api_keys[1].hash"]
-    assert "whose key it is, or what for" in said["common.api_keys[2].purpose"]
-    assert "is that of entry 1" in said["common.api_keys[2].hash"]
+    assert "the holder or purpose of the API key" in said["common.api_keys[2].purpose"]
+    assert "is the same as in entry 1" in said["common.api_keys[2].hash"]
 
 
 @pytest.mark.parametrize(
     ("key", "value", "remedy"),
     [
-        ("preset", None, "is missing: the limits to start from, one of letsencrypt, letsencrypt-staging, none"),
+        (
+            "preset",
+            None,
+            (
+                "is missing: the preset whose rate limits you want to adjust, "
+                "one of letsencrypt, letsencrypt-staging, none"
+            ),
+        ),
         ("preset", "le", "must be one of letsencrypt"),
         ("new_orders", 300, "COUNT/PERIOD, like 300/3h or 50/7d, or none"),
         ("new_orders", "0/3h", "COUNT/PERIOD"),
@@ -462,7 +469,7 @@ def test_a_store_for_answers_without_its_settings_is_refused(file: File) -> None
     file.issuer.pop("dns_challenge", None)
     file.issuer.update(http_challenge="s3")
     told = file.complaints()["issuer.le.http_challenge_config"]
-    assert told.startswith("is missing: 's3' needs 'bucket' (http-01 in the manual)")
+    assert told.startswith("is missing: http_challenge 's3' requires 'bucket' in this setting")
 
 
 def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
@@ -490,8 +497,8 @@ def test_an_empty_file_lacks_every_part(file: File, text: str) -> None:
         ("a: @hidden\n", "(line 1, column 4); a value that begins with"),
         ("a: [{b: 'hidden' 'hidden'}]\n", "expected ',' or '}', but got '<scalar>'"),
         ("a: \x07\n", "non-printable characters"),
-        ("a: 2024-99-99\n", "correct it, or put a text in quotes (line 1, column 4)"),
-        ("a: {{ hidden }}\n", "if that is a placeholder, {{…}}, write the value itself"),
+        ("a: 2024-99-99\n", "correct the value, or put it in quotes if it is text (line 1, column 4)"),
+        ("a: {{ hidden }}\n", "replace any placeholder {{…}} with the actual value"),
         ("a: [" + "[" * 1000, "is nested too deeply"),
         ("---\na: 1\n---\nb: 2\n", "expected a single document"),
         ("- a\n", "must be a mapping (lines of 'key: value'), not a list"),
@@ -508,7 +515,7 @@ def test_a_file_that_is_no_configuration_is_refused_without_showing_what_it_hold
 def test_a_key_given_twice_is_refused_with_both_lines(file: File) -> None:
     text = yaml.safe_dump(MINIMAL, sort_keys=False) + "common:\n  cert_timeout: fast\n"
     said = file.complaints(text)
-    assert said["common"] == "is given twice: first on line 1, again on line 13"
+    assert said["common"] == "is set twice: first on line 1, again on line 13. Remove one of the two"
     assert "common.cert_timeout" in said  # of the one that YAML has kept
 
 

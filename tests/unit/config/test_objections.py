@@ -53,18 +53,23 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(t
     [
         ("role_id: role", "role_id: “role”", "storage.vault.role_id", "typographic quotes"),
         ("secret_id: secret", "secret_id: \u2018secret\u2019", "storage.vault.secret_id", "typographic quotes"),
-        ("secret_id: secret", "secret_id: ${VAULT_SECRET_ID}", "storage.vault.secret_id", "has a placeholder"),
-        ("secret_id: secret", "secret_id: '{{ vault_secret_id }}'", "storage.vault.secret_id", "has a placeholder"),
-        ("https://vault", "https://${VAULT_HOST}", "storage.vault.url", "has a placeholder"),
+        ("secret_id: secret", "secret_id: ${VAULT_SECRET_ID}", "storage.vault.secret_id", "is a placeholder"),
+        ("secret_id: secret", "secret_id: '{{ vault_secret_id }}'", "storage.vault.secret_id", "is a placeholder"),
+        ("https://vault", "https://${VAULT_HOST}", "storage.vault.url", "is a placeholder"),
         ("you@example.com", "you", "issuer.letsencrypt.contact", "e-mail address"),
         (
             "common:",
             "common:\n  plugins: [{name: p, path: /bin/true, checksum: 0}]",
             "common.plugins[0].checksum",
-            "nobody notices",
+            "file is not verified",
         ),
         ("you@example.com", "you@", "issuer.letsencrypt.contact", "e-mail address"),
-        ("    contact", "    http_challenge: kvrng\n    contact", "issuer.letsencrypt.http_challenge", "mean 'kvring'"),
+        (
+            "    contact",
+            ("    http_challenge: bultin\n    contact"),
+            "issuer.letsencrypt.http_challenge",
+            "mean 'builtin'",
+        ),
         ("https://vault", "http://vault", "storage.vault.url", "allow_plain_http: true"),
         ("limit: 18", "limit: 022", "issuer.letsencrypt.overall_request_limit", "begins with 0"),
         (
@@ -73,7 +78,7 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(t
             "common.notifications[0].to",
             "mailtos://",
         ),
-        ("  server", "  rootpath_account: $HOME/x\n  server", "common.rootpath_account", "variables are not replaced"),
+        ("  server", "  rootpath_account: $HOME/x\n  server", "common.rootpath_account", "variables are not expanded"),
     ],
 )
 def test_what_does_not_do_what_it_says_is_objected_to(
@@ -139,7 +144,7 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
     Path("~/certs").mkdir(parents=True)
     config = read(tmp_path, *wish)
     assert config.common.rootpath_certificate == Path("~/certs")
-    assert "write the whole path" in config.objections[0].message
+    assert "write the absolute path" in config.objections[0].message
 
 
 @pytest.mark.parametrize(
@@ -190,7 +195,9 @@ def test_invisible_characters_are_named(tmp_path: Path, character: str, name: st
 
 
 def test_a_no_break_space_before_a_value_is_named_with_its_line(tmp_path: Path) -> None:
-    with pytest.raises(ConfigInvalid, match=r"a no-break space where only a common one may be \(line 2, column 16\)"):
+    with pytest.raises(
+        ConfigInvalid, match=r"a no-break space where only a normal space is allowed \(line 2, column 16\)"
+    ):
         read(tmp_path, "common:\n", "common:\n  cert_timeout:\xa0240\n")
 
 
@@ -215,5 +222,5 @@ def test_a_file_with_variables_must_exist_unless_it_is_the_usual_one(tmp_path: P
 
 
 def test_the_marks_around_a_text_from_a_chat_are_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigInvalid, match=r"from ``` around a text in a chat, remove those lines \(line 1"):
+    with pytest.raises(ConfigInvalid, match=r"pasted a code block, remove its ``` lines \(line 1"):
         read(tmp_path, "common:\n", "```yaml\ncommon:\n")

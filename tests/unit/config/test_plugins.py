@@ -65,7 +65,7 @@ def test_type_user_and_limits_are_read(file: File) -> None:
     ("key", "value", "remedy"),
     [
         ("type", "dsn", "must be dns (a provider for dns_challenge) or hook"),
-        ("user", "no-such-user-here", "must be the name of a user on this host; leave it out"),
+        ("user", "no-such-user-here", "must be the name of a user on this host; omit it"),
         ("user", 1000, "must be text"),
         ("limits", ["nofile"], "must be a mapping like 'nofile: 64', not a list"),
         ("limits", {"nofiles": 1}, "has 'nofiles', which is not a limit that can be set; did you mean 'nofile'?"),
@@ -88,7 +88,7 @@ def test_a_limit_above_our_own_is_for_root_only(file: File, monkeypatch: pytest.
     file.plugin["limits"] = {"nofile": 2**40}
     _, message = file.complaint()
     assert "has 'nofile' above " in message
-    assert "only root may raise it" in message
+    assert "or raise the server's own limit" in message
 
 
 @pytest.mark.parametrize(

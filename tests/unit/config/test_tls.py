@@ -45,11 +45,11 @@ def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
         ({"secret": SECRET, "names": ["a b"]}, "tls.names", "must be domains and IP addresses"),
         ({"secret": SECRET, "names": "a.example"}, "tls.names", "must be a list"),
         ({"secret": SECRET, "issuer": "x"}, "tls.issuer", "'x' is not an issuer in this file"),
-        ({"cert_file": "/x.pem"}, "tls.key_file", "is missing: it belongs to 'cert_file'"),
+        ({"cert_file": "/x.pem"}, "tls.key_file", "is missing: 'cert_file' requires 'key_file'"),
         (
             {"secret": SECRET, "cert_file": "/x.pem", "key_file": "/x.pem", "names": ["a.example"]},
             "tls.names",
-            "remove them, or 'cert_file' and 'key_file'",
+            "can't be used together with 'cert_file' and 'key_file'",
         ),
     ],
 )

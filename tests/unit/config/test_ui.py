@@ -87,10 +87,10 @@ def test_the_slash_at_the_end_of_an_issuer_is_part_of_its_name(tmp_path: Path) -
         ("public_raed", True, "did you mean 'public_read'?"),
         ("public_read", "maybe", "true or false, not text"),
         ("session_duration", 43200, "has no unit: use 43200s"),
-        ("session_duration", "1d", "1d is 24h"),
+        ("session_duration", "1d", "write 24h for a day"),
         ("session_duration", "1s", "between 1m and 720h"),
         ("session_duration", "1000h", "between 1m and 720h"),
-        ("external_url", None, "is missing: the URL of this server in browsers"),
+        ("external_url", None, "is missing: single sign-on requires the URL"),
         (
             "external_url",
             "http://acme.example",
@@ -114,9 +114,9 @@ def test_a_wrong_value_is_named_with_what_would_be_right(tmp_path: Path, key: st
 @pytest.mark.parametrize(
     ("key", "value", "remedy"),
     [
-        ("issuer_url", None, "is missing: the provider's issuer URL"),
+        ("issuer_url", None, "is missing: the identity provider's issuer URL"),
         ("issuer_url", "http://login.example", "must be an https URL"),
-        ("issuer_url", "https://login.example?tenant=1", "neither '?' nor '#'"),
+        ("issuer_url", "https://login.example?tenant=1", "without '?' and '#'"),
         ("client_id", None, "is missing: the ID under which this server is registered"),
         ("client_secret", 12345, "put it in quotes"),
         ("scopes", [], "must include 'openid'"),
@@ -124,13 +124,13 @@ def test_a_wrong_value_is_named_with_what_would_be_right(tmp_path: Path, key: st
         ("admin_groups", "admins", "must be a list, not text"),
         ("own_username_scope", ["write"], "any of create, read, update, delete"),
         ("ca_file", "/nonexistent", "can't be read: No such file"),
-        ("owners[0].group", None, "is missing: the name of a group at the provider"),
+        ("owners[0].group", None, "is missing: the name of a group at the identity provider"),
         ("owners[0].owner", "a/b", "without slashes"),
         ("owners[0].owner", ".acme-manager", "does not start with a dot"),
         ("owners[0].scope", [], "must have at least one of create, read, update, delete"),
         ("owners[0].scope", ["raed"], "any of create, read, update, delete"),
-        ("owners[0].names", [], "leave it out for all names"),
-        ("owners[0].names", ["a b"], "must be patterns for names"),
+        ("owners[0].names", [], "omit the setting to allow all domains"),
+        ("owners[0].names", ["a b"], "must be domain patterns"),
     ],
 )
 def test_a_wrong_value_of_the_provider_is_named_with_what_would_be_right(

@@ -74,7 +74,10 @@ def test_who_has_to_wait_learns_why() -> None:
     assert reason == "2 consecutive failed validations per 2h for a.example.com"
     for bucket, about in ((ACCOUNT, ""), (ONE, " (a.example.com)")):
         paused = pause([bucket], 9000, NOW)
-        assert wait(limits, paused, renewal, NOW) == (timedelta(seconds=9000), f"the CA told us to wait{about}")
+        assert wait(limits, paused, renewal, NOW) == (
+            timedelta(seconds=9000),
+            f"the CA asked this server to wait before ordering again{about}",
+        )
 
 
 def test_who_can_wait_leaves_a_tenth_of_the_orders_to_people() -> None:

@@ -61,11 +61,11 @@ def test_these_allow_it(records: tuple[str, ...]) -> None:
         (("0 issue ca.test; validationmethods=é",), "malformed"),
         (("128 tbs anything", "0 issue ca.test"), "is marked critical"),
         (("129 tbs anything",), "is marked critical"),
-        ((f"0 issue ca.test; accounturi={OURS}2",), f"a different account than ours ({OURS})"),
-        (("0 issue ca.test; accounturi=",), "a different account"),
+        ((f"0 issue ca.test; accounturi={OURS}2",), f"a different ACME account than this server's ({OURS})"),
+        (("0 issue ca.test; accounturi=",), "a different ACME account"),
         ((f"0 issue ca.test; accounturi={OURS}; accounturi={OURS}",), "duplicate"),
-        (("0 issue ca.test; validationmethods=http-01",), "does not allow the method dns-01"),
-        (("0 issue ca.test; validationmethods=",), "does not allow the method dns-01"),
+        (("0 issue ca.test; validationmethods=http-01",), "does not allow the validation method dns-01"),
+        (("0 issue ca.test; validationmethods=",), "does not allow the validation method dns-01"),
         (("0 issue ca.test; validationmethods=dns-01,,http-01",), "malformed 'validationmethods'"),
         (("0 issue ca.test; validationmethods=dns-01; validationmethods=dns-01",), "duplicate"),
     ],
@@ -81,9 +81,9 @@ def test_these_forbid_it_and_say_why_and_where(records: tuple[str, ...], why: st
 @pytest.mark.parametrize(
     ("records", "why"),
     [
-        (("0 issue CA.Test",), "is for a different CA, as some CAs read it"),
+        (("0 issue CA.Test",), "is for a different CA (CAs differ in how they interpret this)"),
         (("0 issue ca.test", "1 contactemail a@example.com"), "is marked critical"),
-        (("0 issue ca.test; AccountURI=https://ca.test/acct/2",), "is for a different account"),
+        (("0 issue ca.test; AccountURI=https://ca.test/acct/2",), "is for a different ACME account"),
     ],
 )
 def test_cas_differ_about_these(records: tuple[str, ...], why: str) -> None:

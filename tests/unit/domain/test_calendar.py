@@ -28,7 +28,7 @@ from acme_manager.domain.calendar import parse_calendar, parse_span, parse_zone
 def test_a_span_has_the_days_and_hours_that_it_names(span: str, within: str, outside: str) -> None:
     calendar = parse_calendar([span], [], "Europe/Berlin")
     assert calendar.against(datetime.fromisoformat(within).replace(tzinfo=calendar.zone)) is None
-    why = f"the allowed times '{span}' (Europe/Berlin)"
+    why = f"the renewal windows '{span}' (Europe/Berlin)"
     assert calendar.against(datetime.fromisoformat(outside).replace(tzinfo=calendar.zone)) == why
 
 

@@ -185,7 +185,7 @@ def test_old_windows_gets_a_file_that_it_can_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("stored", "password", "words"),
     [
-        (attrs.evolve(STORED, private_key=""), "secret", "the key was created on its host"),
+        (attrs.evolve(STORED, private_key=""), "secret", "does not have the private key"),
         (STORED, "", "1 to 256 characters"),
         (STORED, "x" * 257, "1 to 256 characters"),
         (attrs.evolve(STORED, private_key="no key"), "secret", "can't be read"),

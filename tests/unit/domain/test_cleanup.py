@@ -118,10 +118,13 @@ def test_nothing_is_decided_about_a_secret_that_has_no_versions() -> None:
 
 
 def test_one_version_of_somebody_else_makes_the_secret_theirs() -> None:
-    theirs = Version(number=2, created=NOW, foreign="has fields that are not ours: key")
+    theirs = Version(number=2, created=NOW, foreign="has fields that ACME Manager does not write: key")
     decided = judge([version(1, -100), theirs, version(3, 60)], RULES, NOW)
     assert [(one.action, one.version) for one in decided] == [(CleanupAction.SKIP, 0)]
-    assert decided[0].reason == "contains foreign data: version 2 has fields that are not ours: key"
+    assert (
+        decided[0].reason
+        == "contains data that ACME Manager did not write: version 2 has fields that ACME Manager does not write: key"
+    )
 
 
 def test_acme_clients_keep_what_none_of_them_has_replaced() -> None:

@@ -199,7 +199,7 @@ def test_a_domain_in_latin_1_is_named_as_the_reason() -> None:
     der = x509.load_pem_x509_csr(base64.b64decode(_csr(None, x509.DNSName("bucher.example")))).public_bytes(
         Encoding.DER
     )
-    with pytest.raises(InvalidRequest, match="a domain that is not in ASCII"):
+    with pytest.raises(InvalidRequest, match="a non-ASCII domain"):
         parse_csr(_pem64(der.replace(b"bucher", "bücher".encode("latin-1"))))
     with pytest.raises(InvalidRequest, match="IPv4 or IPv6"):
         parse_csr(_pem64(der.replace(b"\x82\x0ebucher", b"\x87\x0ebucher")))
@@ -251,7 +251,7 @@ def test_a_request_signed_with_sha_1_says_so() -> None:
         ),
         (_csr("a.example", x509.DNSName("b.example")), "a.example", r"SAN: \[\] - CSR domains: \[b.example\]"),
         (_csr("a.example"), "a.example,b.example", r"SAN: \[b.example\] - CSR domains: \[\]"),
-        (_csr("bücher.example"), "bücher.example", "it has to have 'bücher.example' as 'xn--bcher-kva.example'"),
+        (_csr("bücher.example"), "bücher.example", "with 'xn--bcher-kva.example' instead of 'bücher.example'"),
         (_csr("bücher.example", x509.DNSName("xn--bcher-kva.example")), "bücher.example", ""),
     ],
 )

@@ -161,9 +161,9 @@ def test_of_more_names_than_a_request_may_have_only_the_number_counts() -> None:
         ("www.example.com/shop", 'leave out "/shop"'),
         ("192.0.2.0/24", 'leave out "/24"'),
         ("bücher.example:443/shop", 'leave out ":443/shop"'),
-        ("a.example, b.example", "it must be a single name"),
-        ("info@example.com", "it must be a name, not an e-mail address"),
-        ("shop!.example.com", "only letters, digits, '_' and '-' are allowed, and '-' only inside"),
+        ("a.example, b.example", "enter a single domain name"),
+        ("info@example.com", "enter a domain name, not an e-mail address"),
+        ("shop!.example.com", "only letters, digits, '_' and '-' are allowed, and '-' not at the start or end"),
     ],
 )
 def test_a_mistake_is_refused_with_what_to_do(text: str, advice: str) -> None:
@@ -223,7 +223,7 @@ def test_a_spiffe_id_is_a_name_for_issuers_without_challenges() -> None:
         "spiffe://example.org/../a",
         f"{text}/{'a' * 2048}",
     ):
-        with pytest.raises(InvalidRequest, match="is no SPIFFE ID"):
+        with pytest.raises(InvalidRequest, match="is not a valid SPIFFE ID"):
             parse_identifier(wrong)
 
 

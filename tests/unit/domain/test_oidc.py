@@ -88,7 +88,8 @@ def test_who_is_in_no_such_group_is_told_which_there_are_and_who_can_help() -> N
     assert str(caught.value) == (
         "'alice' is not in any of the groups that may log in here (admins, web-team, mail-team, web-leads), "
         "but in other. "
-        "Ask the people who run the provider to add you to one, or the people who run this server to allow one of your "
+        "Ask the administrator of your identity provider to add you to an allowed "
+        "group, or an ACME Manager administrator to allow one of your "
         "groups (ui.oidc.owners)."
     )
 
@@ -112,7 +113,7 @@ def test_a_name_that_storage_could_not_keep_makes_no_owner(username: str) -> Non
 
 
 def test_nobody_becomes_the_owner_of_the_server_s_own_certificates_by_a_name() -> None:
-    with pytest.raises(LoginDenied, match=r"the name of this server's own certificates.*ui\.oidc\.owners"):
+    with pytest.raises(LoginDenied, match=r"reserved for this server's own certificates.*ui\.oidc\.owners"):
         rights_of(alice(username="acme-server"), WITH_OWN)
 
 

@@ -78,7 +78,7 @@ def test_a_pattern_that_can_match_is_accepted(pattern: str) -> None:
         ("a.com b.com", 'invalid label "com b"'),
         ("a@example.com", 'invalid label "a@example"'),
         ("10.0.0.0/8", 'invalid label "0/8"'),
-        ("2001:DB8:0:0::1", "names are compared in the form '2001:db8::1'"),
+        ("2001:DB8:0:0::1", "write the name in its normalized form, '2001:db8::1'"),
     ],
 )
 def test_a_pattern_that_can_never_match_is_refused_with_the_reason(pattern: str, reason: str) -> None:
@@ -136,9 +136,9 @@ def test_the_end_of_what_a_pattern_covers_is_known_in_ascii() -> None:
 def test_what_a_name_takes_does_not_grow_with_a_list_of_domains() -> None:
     domains = tuple(f"{start}customer{number}.example.com" for number in range(5000) for start in ("", "*."))
     check_effort(domains, "domains")
-    with pytest.raises(InvalidRequest, match="too many kinds of patterns"):
+    with pytest.raises(InvalidRequest, match="too many different wildcard patterns"):
         check_effort(tuple(f"*x{number}*" for number in range(5000)), "domains")
-    with pytest.raises(InvalidRequest, match="too many kinds of patterns"):
+    with pytest.raises(InvalidRequest, match="too many different wildcard patterns"):
         check_effort(tuple(f"*ü{number}*" for number in range(5000)), "domains")
 
 
@@ -146,5 +146,5 @@ def test_an_issuer_is_named_like_a_part_of_a_path() -> None:
     for pattern in ("letsencrypt", "le-*", "Our CA"):
         check_issuer_pattern(pattern, "issuers")
     for pattern in ("", "https://ca.example/dir", "a\nb"):
-        with pytest.raises(InvalidRequest, match="can never match the name of an issuer"):
+        with pytest.raises(InvalidRequest, match="can never match an issuer"):
             check_issuer_pattern(pattern, "issuers")

@@ -69,25 +69,59 @@ def window_of(first: float, last: float, **more: str) -> RenewalState:
     ("certificate", "code", "reason"),
     [
         (made(90), "window", "20-30 days before expiry"),
-        (made(6), "share", "in the last half of its life: 6 days are too short to renew 20-30 days before expiry"),
+        (
+            made(6),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "6 days is too short to renew 20-30 days before expiry"
+            ),
+        ),
         (
             made(160 / 24),
             "share",
-            "in the last half of its life: 6.7 days are too short to renew 20-30 days before expiry",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "6.7 days is too short to renew 20-30 days before expiry"
+            ),
         ),
-        (made(2), "share", "in the last half of its life: 2 days are too short to renew 20-30 days before expiry"),
-        (made(0.5), "share", "in the last half of its life: 12 hours are too short to renew 20-30 days before expiry"),
+        (
+            made(2),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "2 days is too short to renew 20-30 days before expiry"
+            ),
+        ),
+        (
+            made(0.5),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "12 hours is too short to renew 20-30 days before expiry"
+            ),
+        ),
         (
             made(1 / 24),
             "share",
-            "in the last half of its life: 60 minutes are too short to renew 20-30 days before expiry",
+            (
+                "in the last half of its lifetime, because a lifetime of 60 "
+                "minutes is too short to renew 20-30 days before expiry"
+            ),
         ),
         (
             made(10, renewal_days="30"),
             "share",
-            "in the last third of its life: 10 days are too short to renew 30 days before expiry",
+            (
+                "in the last third of its lifetime, because a lifetime of "
+                "10 days is too short to renew 30 days before expiry"
+            ),
         ),
-        (made(90, renewal_date="2026-11-09 12:00:00 +0000 UTC"), "stored", "the renewal_date in its record"),
+        (
+            made(90, renewal_date="2026-11-09 12:00:00 +0000 UTC"),
+            "stored",
+            "the renewal_date stored with the certificate",
+        ),
         (
             made(90, renewal_days="nonsense", renewal_date="x"),
             "window",
@@ -136,12 +170,14 @@ def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_to
     )
     assert START + timedelta(days=10) <= planned(made(90), window_of(10, 12)).due <= START + timedelta(days=12)
     assert planned(made(90), replace(window_of(0, 0), ari=Suggestion(start=START, end=START, revoked=True))).reason == (
-        "the CA revoked it at 2026-11-02 12:00 UTC"
+        "the CA revoked the certificate at 2026-11-02 12:00 UTC"
     )
     assert planned(made(45), window_of(29, 31)).code == "ari"  # renewal_days would have it on day 15 to 25
     late = planned(made(90), window_of(85, 89))
     assert (late.code, late.due <= START + timedelta(days=70)) == ("ari_late", True)
-    assert late.reason.endswith("and 2027-01-30 12:00 UTC (ARI), which is too late to be safe")
+    assert late.reason.endswith(
+        "and 2027-01-30 12:00 UTC (ARI), but that is too close to expiry, so the renewal is earlier"
+    )
 
 
 def test_what_is_known_of_the_certificate_before_does_not_count() -> None:
@@ -181,7 +217,7 @@ def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> N
     inside = made(90, renewal_days="30")  # on January 1st, until January 31st
     behind = planned(inside, policy=frozen("01-01..01-10"))
     assert (behind.code, behind.due.date().isoformat()) == ("calendar", "2027-01-11")
-    moved = "moved from 2027-01-01 12:00 UTC because of the freeze '01-01..01-10' (UTC)"
+    moved = "moved from 2027-01-01 12:00 UTC because of the renewal freeze '01-01..01-10' (UTC)"
     assert behind.reason == f"30 days before expiry; {moved}"
     before = planned(inside, policy=frozen("jan"))
     assert (before.code, before.due.date().isoformat()) == ("calendar", "2026-12-31")
@@ -191,7 +227,7 @@ def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> N
     assert planned(inside, failed, frozen("jan")).code == "overridden"
     overridden = planned(inside, policy=frozen("2026-11-20..2027-01-31"))  # before is the first third of its life
     assert (overridden.code, overridden.due) == ("overridden", parse_time(inside.renewal_date))
-    why = "; overrides the freeze '2026-11-20..2027-01-31' (UTC): no other time is left before it would be too late"
+    why = "; overrides the renewal freeze '2026-11-20..2027-01-31' (UTC), because waiting would risk expiry"
     assert overridden.reason.endswith(why)
 
 
@@ -241,7 +277,7 @@ def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_the_ca_
     assert planned(made(90, renewal_count=1)) == planned(made(90))
     found = planned(made(90, renewal_count=1), window_of(-3, -2))
     assert found.due == START + timedelta(hours=6)
-    assert found.reason.endswith("; not before 2026-11-02 18:00 UTC, because it has just been renewed")
+    assert found.reason.endswith("; not before 2026-11-02 18:00 UTC, because the certificate has just been renewed")
 
 
 def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_makes_it_due() -> None:

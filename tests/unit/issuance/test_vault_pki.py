@@ -56,7 +56,7 @@ DOMAINS, NETWORKS = [x509.DNSName("example.com")], [x509.IPAddress(ip_network("1
         ("a.example.com, badexample.com", DOMAINS, None, "may not certify badexample.com "),
         ("a.example.com", [x509.DNSName(".example.com")], None, ""),
         ("10.1.2.3, a.example.com", NETWORKS, DOMAINS, "may not certify a.example.com "),
-        ("192.0.2.1", NETWORKS, None, "may not certify 192.0.2.1 "),
+        ("192.0.2.1", NETWORKS, None, "nameConstraints do not permit 192.0.2.1"),
         ("a.example.com", None, [x509.DNSName("")], "may not certify a.example.com "),
     ],
 )

@@ -94,7 +94,7 @@ async def test_the_api_shows_them_what_it_shows_administrators_and_does_nothing_
                 assert "tokenHash" not in body, path
             elif answer.status_code != 401:  # what takes only tokens, or a code
                 assert answer.status_code in {400, 403, 404}, (method, path, body)
-                told = "a code has 24 letters" in body or "code is wrong" in body
+                told = "the code must have 24 letters" in body or "code is wrong" in body
                 assert answer.status_code == 403 or told, (method, path, body)
         assert tried == {"GET", "POST", "PUT", "DELETE"}
         assert snapshot(api) == before

@@ -125,7 +125,9 @@ async def test_a_part_that_is_not_ready_keeps_all_others_back_until_it_is(
     stage.part.trouble = ConfigInvalid("config", [Complaint("storage.vault", "the new login fails")])
     stage.part.patience = patience
     why = (
-        "not all parts of this node were ready for it within 60 s" if patience else "storage.vault the new login fails"
+        "this node could not apply the new configuration within 60 s"
+        if patience
+        else "storage.vault the new login fails"
     )
     *_, line = await stage.look(SECOND)
     assert line.split() == f"configuration not applied, keeping the old one {why}".split()

@@ -31,7 +31,10 @@ async def test_a_task_that_does_not_let_others_run_shows(autojump_clock: trio.te
             await trio.sleep(0.01)
             assert slower_than("1.0") == 1
     assert [(entry["event"], entry["seconds"]) for entry in logs] == [
-        ("the event loop was blocked", pytest.approx(1.95, abs=0.01))
+        (
+            "the event loop was blocked, which delayed requests; if this repeats, check the CPU load of this host",
+            pytest.approx(1.95, abs=0.01),
+        )
     ]
 
 

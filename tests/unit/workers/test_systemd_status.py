@@ -55,7 +55,7 @@ async def test_a_node_without_storage_keeps_its_start_alive_and_says_what_it_wai
         await trio.sleep(5)
         nursery.cancel_scope.cancel()
     assert [line for _, line in systemd.lines[len(waiting) :]] == [
-        "READY=1 STATUS=everything works",
+        "READY=1 STATUS=all health checks pass",
         "STATUS=storage: Vault is sealed",
         "STATUS=config.yml is not applied: common: is wrong",
     ]
@@ -70,4 +70,4 @@ async def test_checks_that_never_end_do_not_hold_up_the_messages(autojump_clock:
     with trio.move_on_after(60):
         await keep_systemd_informed(systemd, Health({"ring": never}), settings_with(Common()))
     assert len(systemd.lines) == 5
-    assert "STATUS=not ready yet: checks: not all finished within 10 s" in systemd.lines[0][1]
+    assert "STATUS=not ready yet: checks: health checks did not finish within 10 s" in systemd.lines[0][1]

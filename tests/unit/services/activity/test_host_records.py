@@ -100,8 +100,8 @@ async def test_what_storage_can_not_have_or_show_holds_up_no_other_host(nodes: N
         await records.run_once()
         await records.run_once()
     assert [line["event"].partition(",")[0] for line in lines] == [
-        "stored report of a host can't be read",
-        "report of a host can't be stored",
+        "ignoring a stored host report that can't be decoded",
+        "host report can't be saved to storage",
     ]
     assert (await nodes.storage.get(PLACE)).value
     assert len(records.reports.all()) == 2

@@ -176,18 +176,18 @@ def test_too_much_is_refused_and_says_what_and_how_long(shelf: Shelf, monkeypatc
     many = (attrs.evolve(INSTALLED, serial="5" * 250, check="c" * 250),) * 1000
     with pytest.raises(InvalidRequest, match=r"has \d+ bytes; at most 524288 are allowed per host"):
         shelf.reports.take("alice", Report(host="a", certificates=many))
-    with pytest.raises(InvalidRequest, match=r"more than (\d+) bytes in total: rename the host") as caught:
+    with pytest.raises(InvalidRequest, match=r"more than (\d+) bytes: use a shorter host name") as caught:
         shelf.reports.take("a" * 300, Report(host="b" * 250))
     most = int(re.findall(r"\d+", str(caught.value))[0])
     shelf.reports.take("a" * 300, Report(host="b" * (most - 300)))
     monkeypatch.setattr(module, "_MOST_HOSTS", 1)
     shelf.reports.take("alice", REPORT)
-    with pytest.raises(InvalidRequest, match=r"1 hosts of 'alice' already report.*dismiss hosts"):
+    with pytest.raises(InvalidRequest, match=r"'alice' has reached the limit of 1 reporting hosts.*remove hosts"):
         shelf.reports.take("alice", attrs.evolve(REPORT, host="web2"))
     shelf.reports.take("alice", attrs.evolve(REPORT, version="2"))  # one that is known has its place
     shelf.reports.take("bob", REPORT)
     monkeypatch.setattr(module, "_MOST_BYTES", 300)
-    with pytest.raises(InvalidRequest, match="all reports together reach the limit of 300 bytes"):
+    with pytest.raises(InvalidRequest, match="the reports of all hosts have reached the total limit of 300 bytes"):
         shelf.reports.take("bob", attrs.evolve(REPORT, version="3" * 200))
 
 

@@ -64,7 +64,7 @@ async def test_nobody_else_does_and_a_damaged_file_is_noticed() -> None:
         await opened(file, str(x25519.Identity.generate()).encode())
     whole = file.getvalue()
     for damaged in (whole[:-1], whole[:1_000_000], whole[:-40] + bytes([whole[-40] ^ 1]) + whole[-39:]):
-        with pytest.raises(BackupInvalid, match="damaged, or was cut off"):
+        with pytest.raises(BackupInvalid, match="damaged or truncated"):
             await opened(io.BytesIO(damaged), TEXT)
 
 
@@ -113,10 +113,10 @@ def test_a_public_key_of_another_kind_is_called_that() -> None:
 
 def test_what_is_no_private_key_is_refused() -> None:
     for content, passphrase, said in (
-        (str(KEY.to_public()).encode(), "", "must have a private key"),
-        (b"# nothing\n", "", "must have a private key"),
-        (b"\xff\xfe", "", "must have a private key"),
-        (b"-----BEGIN OPENSSH PRIVATE KEY-----\n", "", "must have a private key"),
+        (str(KEY.to_public()).encode(), "", "must contain an age private key"),
+        (b"# nothing\n", "", "must contain an age private key"),
+        (b"\xff\xfe", "", "must contain an age private key"),
+        (b"-----BEGIN OPENSSH PRIVATE KEY-----\n", "", "must contain an age private key"),
         (PROTECTED, "", "is protected by a passphrase"),
         (PROTECTED, "wrong", "can't be read with the passphrase"),
     ):

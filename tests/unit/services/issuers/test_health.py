@@ -101,7 +101,7 @@ async def test_a_profile_that_the_ca_has_withdrawn_is_told_before_the_renewals_f
         with capture_logs() as logs:
             for _ in range(2):
                 await health.check_all()
-        (warning,) = [line["reason"] for line in logs if line["event"] == "renewals will fail"]
+        (warning,) = [line["reason"] for line in logs if line["event"] == "renewals with this issuer will fail"]
         assert warning.startswith("the CA no longer offers the profile 'tlsclient': 2 certificates can't be renewed")
         shown = registry.get_sample_value("acme_manager_issuer_withdrawn_profile_certificates", {"issuer": name})
         assert shown == 2

@@ -206,7 +206,7 @@ async def test_a_picture_that_can_not_be_trusted_is_replaced(
     storage.read.clear()
     with capture_logs() as logs:
         async with leading(storage) as world:
-            assert [one["log_level"] for one in logs if one["event"].startswith("picture of the cert")] == ["warning"]
+            assert [one["log_level"] for one in logs if one["event"].startswith("index snapshot")] == ["warning"]
             assert len(secrets_read(storage)) == len(shown(world)) == 20
             assert shown(world)["alice/n1"] == "a=b"
             assert not ((await storage.get(HEAD)).value or {})["layers"]

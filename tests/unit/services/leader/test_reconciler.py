@@ -256,12 +256,12 @@ async def test_what_differs_after_storage_went_back_is_told_by_every_node_for_a_
         said = (await world.services.health.others())["restored"]
         assert said == (
             "storage went back to an older state, noticed at 2026-11-24 12:00 UTC: "
-            "certificates back that had been deleted or revoked: 1 (alice/revoked); "
-            "certificates older than before: 1 (alice/older); certificates lost: 1 (alice/lost); "
-            f"tokens back that had been deleted or revoked: 1 (t-go); tokens lost: 1 ({token.id}). "
+            "certificates that reappeared after deletion or revocation: 1 (alice/revoked); "
+            "certificates reverted to an older version: 1 (alice/older); certificates lost: 1 (alice/lost); "
+            f"tokens that reappeared after deletion or revocation: 1 (t-go); tokens lost: 1 ({token.id}). "
             "Shown until 2026-11-25 12:00 UTC"
         )
-        told = {(one["key"], one["change"]) for one in logs if one["event"].startswith("record differs")}
+        told = {(one["key"], one["change"]) for one in logs if one["event"].startswith("record changed")}
         assert told >= {("alice/revoked", "back"), ("alice/older", "older"), ("alice/lost", "lost"), ("t-go", "back")}
         assert world.registry.get_sample_value("acme_manager_storage_setbacks_total") == 1
         clock.at += timedelta(days=1)

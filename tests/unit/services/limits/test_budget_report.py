@@ -53,5 +53,5 @@ def test_a_set_of_names_is_shown_without_what_tells_it_from_others() -> None:
         (pause,) = report(node.budgets)["le"].pauses
         assert pause.about == "a.example and 1 more"
         assert node.budgets.wait("le", order("a.example", "b.example", renewal=True))[1] == (
-            "the CA told us to wait (a.example and 1 more)"
+            "the CA asked this server to wait before ordering again (a.example and 1 more)"
         )

@@ -251,7 +251,7 @@ def test_the_cas_own_word_counts_for_what_it_is_about(
     node.refused("a.example.com", "a.example.org", error=limited(detail, 1234.5, **problem))
     for names in stopped:
         seconds, reason = node.wait(*names.split(","))
-        assert (seconds, "the CA told us to wait" in reason) == (1234.5, True)
+        assert (seconds, "the CA asked this server to wait before ordering again" in reason) == (1234.5, True)
     for names in goes_on:
         assert node.wait(*names.split(",")) == (0.0, "")
     node.clock.forward(1234.5)

@@ -143,7 +143,7 @@ async def test_the_ca_is_left_alone_for_as_long_as_it_says() -> None:
     async with open_world(before=refuse) as world:
         with pytest.raises(IssuerRateLimited, match="slow down"):
             await world.certificates.request(ALICE, wish())
-        with pytest.raises(BudgetSpent, match="the CA told us to wait") as caught:
+        with pytest.raises(BudgetSpent, match="the CA asked this server to wait before ordering again") as caught:
             await world.certificates.request(ALICE, wish(domain="other.example"))
         assert caught.value.retry_after == 60.0
 

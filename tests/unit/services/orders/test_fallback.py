@@ -331,8 +331,12 @@ async def refused(record: str, *, silent: bool = False) -> str:
 @pytest.mark.parametrize(
     ("parameter", "why", "better"),
     [
-        ("accounturi=https://ca.test/acct/6", f"is for a different account than ours ({ACCOUNT})", ACCOUNT),
-        ("validationmethods=dns-01", "does not allow the method http-01", "validationmethods=http-01"),
+        (
+            "accounturi=https://ca.test/acct/6",
+            f"is for a different ACME account than this server's ({ACCOUNT})",
+            ACCOUNT,
+        ),
+        ("validationmethods=dns-01", "does not allow the validation method http-01", "validationmethods=http-01"),
     ],
 )
 async def test_the_record_that_forbids_it_is_named_with_one_that_would_not(

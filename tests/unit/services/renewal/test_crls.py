@@ -72,7 +72,7 @@ async def test_people_are_told_why_it_is_renewed() -> None:
         crls = worker(renewing, lambda: renewing.ca.crl(stored.cert), [])
         assert await crls.run_once() == {"good": 0, "revoked": 1, "unknown": 0}
         said = renewing.plans.describe(stored.certificate)
-        assert said["reason"] == "the CA revoked it at 2026-11-24 12:00 UTC"
+        assert said["reason"] == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
         assert "ari" not in said
 
 
@@ -86,7 +86,10 @@ async def test_what_a_ca_of_the_house_has_revoked_is_noticed_without_an_address_
         house = attrs.evolve(settings.issuers["test"], type=VAULT_PKI, role="clients")
         settings.go_by(attrs.evolve(settings.config, issuers={"test": house}))
         assert await crls.run_once() == {"good": 1, "revoked": 1, "unknown": 0}
-        assert renewing.plans.describe(stored.certificate)["reason"] == "the CA revoked it at 2026-11-24 12:00 UTC"
+        assert (
+            renewing.plans.describe(stored.certificate)["reason"]
+            == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
+        )
         assert renewing.world.state.renewals.get(other.certificate.key) is None
 
 

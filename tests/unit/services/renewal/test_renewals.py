@@ -502,7 +502,7 @@ async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_on
         assert renewing.plans.plan(kept(renewing, good), NOW).due == parse_time(dates["good"])  # type: ignore[union-attr]
         planned = renewing.plans.plan(kept(renewing, bad), NOW)
         assert planned is not None
-        assert planned.reason.startswith("20-30 days before expiry; its renewal_date can't be read")
+        assert planned.reason.startswith("20-30 days before expiry; the stored renewal_date can't be read")
         await trio.sleep(72 * DAY)
         assert kept(renewing, good).renewal_count == kept(renewing, bad).renewal_count == 1
         nursery.cancel_scope.cancel()

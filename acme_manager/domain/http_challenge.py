@@ -1,0 +1,21 @@
+"""The two names of the built-in HTTP-01 responder in `http_challenge`.
+
+Users read and write `builtin`. Older nodes and agents know only `kvring`, and an agent orders a new certificate if
+the stored value differs from its own. So input is converted to `kvring` when it is read. Storage, API responses and
+the agent's requests never contain `builtin`.
+"""
+
+from __future__ import annotations
+
+BUILTIN = "builtin"
+STORED_BUILTIN = "kvring"
+
+
+def stored_name(http_challenge: str) -> str:
+    """Return an `http_challenge` value as it is stored, compared and sent to other programs."""
+    return STORED_BUILTIN if http_challenge == BUILTIN else http_challenge
+
+
+def display_name(http_challenge: str) -> str:
+    """Return an `http_challenge` value as pages and messages show it."""
+    return BUILTIN if http_challenge == STORED_BUILTIN else http_challenge

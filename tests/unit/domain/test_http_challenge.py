@@ -1,0 +1,59 @@
+"""`http_challenge: builtin` and its older name `kvring` mean the same, and only `kvring` is stored or sent."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from acme_manager.client.comparing import differences, wish_of
+from acme_manager.client.config.load import load_client
+from acme_manager.client.server.manager import params_of
+from acme_manager.config.model import IssuerConfig
+from acme_manager.config.schema import structure
+from acme_manager.domain.certificate import Certificate
+from acme_manager.errors import InvalidRequest
+from tests.unit.services.world import ALICE, open_world, wish
+
+both_names = pytest.mark.parametrize("name", ["builtin", "kvring"])
+
+
+def agent_config(folder, http_challenge):
+    path = folder / "client-config.yml"
+    certificate = {"domain": "example.com", "issuer": "test", "http_challenge": http_challenge}
+    path.write_text(yaml.safe_dump({"certificate": [certificate]}))
+    config = load_client(path, {}).config
+    return config.common, config.certificates[0]
+
+
+@both_names
+def test_an_issuer_accepts_both_names(name):
+    issuer, problems = structure({"ca_dir_url": "https://ca.test/dir", "http_challenge": name}, IssuerConfig, name="ca")
+    assert not problems
+    assert issuer.http_challenge == "kvring"
+
+
+@pytest.mark.parametrize(("first", "second"), [("builtin", "kvring"), ("kvring", "builtin")])
+async def test_an_update_with_the_other_name_orders_no_certificate(first, second):
+    async with open_world() as world:
+        created = await world.certificates.request(ALICE, wish(http_challenge=first))
+        updated = await world.certificates.update(ALICE, wish(http_challenge=second))
+    assert updated.cert == created.cert
+    assert created.certificate.http_challenge == updated.certificate.http_challenge == "kvring"
+
+
+async def test_a_typo_is_answered_with_the_new_name():
+    async with open_world() as world:
+        with pytest.raises(InvalidRequest, match=r"supports: builtin, .*did you mean 'builtin'"):
+            await world.certificates.request(ALICE, wish(http_challenge="bultin"))
+
+
+@both_names
+def test_the_agent_sends_the_old_name_and_keeps_its_certificate(tmp_path, name):
+    common, wanted = agent_config(tmp_path, name)
+    stored = Certificate(domain="example.com", issuer="test", days=common.cert_days, http_challenge="kvring")
+    assert differences(common, wanted, stored) == []
+    assert params_of(wanted)["http_challenge"] == "kvring"
+
+
+def test_the_other_name_is_no_configuration_change_for_the_agent(tmp_path):
+    assert wish_of(*agent_config(tmp_path, "builtin")) == wish_of(*agent_config(tmp_path, "kvring"))
