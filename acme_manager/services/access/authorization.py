@@ -3,7 +3,8 @@
 Every path that creates or revives a certificate calls `Authorization.check`. A principal is a `Token`: administrators,
 people in the web UI and the server itself have one that is not stored. Scopes are checked earlier, by the route.
 
-A certificate keeps the names and the issuer that it has, so a stricter rule never blocks a renewal.
+A certificate keeps the names and the issuer that it has, so a stricter rule never blocks a renewal. A CSR with
+another key hands these names to a new holder, so a restricted issuer requires a grant for that.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.keys import same_key
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.request import listed
 from acme_manager.domain.restrictions import allows_issuer, check_token_restrictions, has_grant, refused_names
@@ -51,6 +53,8 @@ class Authorization:
         issuer, added = self._additions(wanted, present)
         if added or move_to:
             self._check_issuer(caller, wanted.owner, move_to or issuer)
+        elif present is not None and _certifies_another_key(wanted, present):
+            self._check_grant(caller, wanted.owner, issuer)
         if added:
             self._check_team_names(wanted.owner, issuer, added)
             self._check_quota(wanted)
@@ -97,6 +101,11 @@ class Authorization:
         if not allows_issuer(team.issuers, issuer):
             message = f"'{owner}' may not use the issuer '{issuer}', only {listed(team.issuers)}: {_TEAM_ADVICE}"
             raise NameNotAllowed(message, issuer)
+        self._check_grant(caller, owner, issuer)
+
+    def _check_grant(self, caller: Token, owner: str, issuer: str) -> None:
+        """Raise NameNotAllowed if the issuer is restricted, and neither the token nor its team names it."""
+        team = self.base.state.team(owner)
         config = self.base.context.settings.issuers.get(issuer)
         if config is None or not config.restricted or has_grant(caller, team, issuer):
             return
@@ -140,3 +149,12 @@ class Authorization:
             return ()
         held = self.approvals.held_names(owner, issuer)
         return [name for name in names if name not in held]
+
+
+def _certifies_another_key(wanted: Certificate, present: Certificate) -> bool:
+    """Return True if a request brings its own new key. An ACME account may renew its certificate with a new key."""
+    if not wanted.csr or wanted.csr == present.csr:
+        return False
+    if wanted.acme_account and wanted.acme_account == present.acme_account:
+        return False
+    return not present.csr or not same_key(wanted.csr, present.csr)

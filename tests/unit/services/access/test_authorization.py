@@ -19,6 +19,7 @@ from acme_manager.errors import IssuanceFailed, NameNotAllowed
 from acme_manager.services.certificates.actions import SERVER
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import open_house
+from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, MovableClock, open_world, wish
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
@@ -73,6 +74,18 @@ async def test_certificate_from_before_the_restriction_renews_but_gains_no_name(
             await world.certificates.update(ALICE, wish(domain="a.example", san="admin.example"))
         choices = await world.services.request_choices.find(ALICE, any_owner=False, current_issuer="test")
         assert "test" in [issuer.name for issuer in choices.issuers]
+
+
+@pytest.mark.parametrize("first_csr", ["", csr_for("a.example")], ids=["server key", "CSR"])
+async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with_a_grant(first_csr):
+    async with open_world() as world:
+        restrict(world)
+        granted = attrs.evolve(ALICE, issuers=("test",))
+        await world.certificates.request(granted, wish(domain="a.example", csr=first_csr))
+        await world.certificates.update(ALICE, wish(domain="a.example", csr=first_csr, days=7))
+        with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
+            await world.certificates.update(ALICE, wish(domain="a.example", csr=csr_for("a.example")))
+        await world.certificates.update(granted, wish(domain="a.example", csr=csr_for("a.example")))
 
 
 async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_after_a_move_there():
