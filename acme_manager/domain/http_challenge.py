@@ -9,6 +9,8 @@ from __future__ import annotations
 
 BUILTIN = "builtin"
 STORED_BUILTIN = "kvring"
+CHALLENGE_LABELS = {f"http: {STORED_BUILTIN}": f"http: {BUILTIN}"}
+"""Labels for the certificate list's `challenge` values, which stay the same in filter URLs and CSV files."""
 
 
 def stored_name(http_challenge: str) -> str:

@@ -20,6 +20,7 @@ from acme_manager.domain.audit import AuditSearch, safe_text
 from acme_manager.domain.certificate import FURTHER, Certificate, CertificateId, StoredCertificate, certificate_to_json
 from acme_manager.domain.chain import Link, Parts, file_name, pkcs12_of
 from acme_manager.domain.condition import STALE, Tone, attempt_from_json
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.judging import failed_request
 from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.times import milliseconds, span
@@ -158,7 +159,7 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         kept=kept,
         dane=services().tlsa.summary(known),
         earlier=[one for one in distinct(kept.versions) if one.fingerprint != known.fingerprint],
-        challenge=f"dns-01 with {dns}" if dns else f"http-01 with {http}" if http else "",
+        challenge=f"dns-01 with {dns}" if dns else f"http-01 with {display_name(http)}" if http else "",
         key_for_viewer=not known.csr and may_have_key(viewer, known.owner),
         readable=(readable := not viewer.public and viewer.may(Scope.READ, known.owner)),
         guides=guides(known, endpoint, client_only=client_only) if readable else (),

@@ -33,6 +33,7 @@ from acme_manager.domain.certificate import (
 from acme_manager.domain.condition import Remedy
 from acme_manager.domain.disclosure import key_of
 from acme_manager.domain.go_json import encode
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import bare_names, parse_identifier, unicode_name
 from acme_manager.domain.pasted import csr_as_sent
@@ -304,7 +305,7 @@ def fields_of(form: Form, choices: Choices, **more: Any) -> dict[str, Any]:
     groups = {
         "DNS credentials": [(f"dns:{one}", one) for one in choices.credentials],
         "DNS providers": [(f"dns:{one}", one) for one in choices.providers],
-        "HTTP and TLS": [(f"http:{one}", one) for one in choices.http],
+        "HTTP and TLS": [(f"http:{name}", display_name(name)) for name in choices.http],
     }
     known = {value for options in groups.values() for value, _ in options}
     if chosen and chosen not in known:

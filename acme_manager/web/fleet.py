@@ -19,6 +19,7 @@ from quart import Blueprint, Response
 from acme_manager.api.request import services
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.forecast import NEVER
+from acme_manager.domain.http_challenge import CHALLENGE_LABELS
 from acme_manager.domain.times import rfc3339
 from acme_manager.domain.titles import of_certificate
 from acme_manager.services.catalogue.row import LIFETIMES, NOTHING, WEAKNESSES, CatalogueRow
@@ -149,7 +150,13 @@ def groups_of(found: CryptoInventory, viewer: Viewer) -> Sequence[CountGroup]:
         CountGroup(title="Key types", filter="key_type", counts=found.key_types),
         CountGroup(title="Lifetimes", filter="lifetime", counts=found.lifetimes, words=_CAPITALS),
         CountGroup(title="Profiles", filter="profile", counts=found.profiles, nothing="Default of the CA"),
-        CountGroup(title="Challenges", filter="challenge", counts=found.challenges, nothing="Unknown"),
+        CountGroup(
+            title=("Challenges", " "),
+            filter="challenge",
+            counts=found.challenges,
+            nothing="Unknown",
+            words=CHALLENGE_LABELS,
+        ),
         CountGroup(
             title="Key created by",
             filter="key",

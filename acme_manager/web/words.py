@@ -14,6 +14,7 @@ from markupsafe import Markup
 
 from acme_manager.domain.certificate import FURTHER
 from acme_manager.domain.condition import Code, Tone
+from acme_manager.domain.http_challenge import CHALLENGE_LABELS
 from acme_manager.domain.names import unicode_name
 from acme_manager.domain.operation import OperationKind, OperationState
 from acme_manager.domain.patterns import check_issuer_pattern, check_name_pattern
@@ -225,6 +226,7 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "instant": instant, "condition": condition, "use": USES.__getitem__, "span": span, "size": size, "capital": capital,
     "fingerprint": fingerprint, "title_of": title_of, "subtitle_of": subtitle_of, "moment": moment,
     "unicode": unicode_name, "split_names": split_names, "owner": with_blanks, "why_useless": why_useless,
+    "challenge": lambda challenge: CHALLENGE_LABELS.get(challenge, challenge),
     "identity": identity, "key_type": lambda key: key.replace("ECDSA-", "ec").replace("RSA-", "rsa"),
 }  # fmt: skip
 GLOBALS: Mapping[str, Any] = {

@@ -71,7 +71,7 @@ async def test_what_is_weak_stands_on_top_and_what_is_not_is_said_too() -> None:
         keep(api, *MANY)
         page = await admin.get("inventory")
         weak = page.id("weak").text
-        for words in ("RSA keys shorter than 2048 bits", "Host keys", "Records without a readable expiry date"):
+        for words in ("RSA keys shorter than 2048 bits", "Host keys", "Certificates without a readable expiry date"):
             assert words in weak
         assert page.body.index('id="weak"') < page.body.index('id="all"') < page.body.index('id="by-issuer"')
         assert "1 host reporting" in page.id("all").text

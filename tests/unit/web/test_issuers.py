@@ -34,7 +34,7 @@ async def test_it_says_how_each_issuer_is_and_what_it_offers() -> None:
         page = await (await administrator(api)).get("issuers")
         bare, test = card(page, "bare"), card(page, "test")
         assert "Not checked yet" in bare.text
-        for words in ("Healthy", "https://ca.test/dir", "https://ca.test/account/1", "http-01 (kvring)"):
+        for words in ("Healthy", "https://ca.test/dir", "https://ca.test/account/1", "http-01 (builtin)"):
             assert words in test.text
         link = test.one(class_="card-head").one("a")
         assert (link["href"], link.text) == ("certificates?issuer=test", "1 certificate")

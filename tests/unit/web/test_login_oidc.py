@@ -107,7 +107,7 @@ async def test_a_node_that_does_not_know_the_teams_yet_sends_nobody_away_for_goo
     async with open_desk(load=False) as desk:
         desk.provider.claims["groups"] = ["a-team"]
         page = await desk.come_back(await desk.begin())
-        assert (page.status, "Ask the people" in page.said) == (503, False)
+        assert (page.status, "Ask an ACME Manager administrator" in page.said) == (503, False)
         desk.provider.claims["groups"] = ["root"]
         assert (await desk.come_back(await desk.begin())).goes_to == "./"
 

@@ -191,7 +191,7 @@ async def test_every_step_is_told_in_order() -> None:
         ({"issuer": ""}, "issuer", "missing 'issuer' and/or 'domain' parameter"),
         ({"domain": ""}, "domain", "missing 'issuer' and/or 'domain' parameter"),
         ({"issuer": "tesst"}, "issuer", "must be one of [bare test]; did you mean 'test'?"),
-        ({"http_challenge": "kvrnig"}, "http_challenge", "webroot, memcached, s3; did you mean 'kvring'?"),
+        ({"http_challenge": "bultin"}, "http_challenge", "webroot, memcached, s3; did you mean 'builtin'?"),
         ({"issuer": "nope"}, "issuer", "invalid issuer 'nope' must be one of [bare test]"),
         ({"name": "a/b"}, "name", "invalid 'name' parameter: name \"a/b\" must not contain a path separator"),
         ({"name": ".."}, "name", "must not contain a parent directory reference"),

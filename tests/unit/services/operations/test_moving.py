@@ -167,7 +167,7 @@ async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_n
     certificates += [Certificate(owner="alice", issuer="old", domain=one, dns_challenge="other") for one in names[1]]
     against = partial(against_moving, issuers, MemoryLookup({}))
     assert await against("new", certificates) == [
-        "'new' validates names with http_challenge 'kvring', and not with dns_challenge 'rfc2136' as before: make sure"
+        "'new' validates names with http_challenge 'builtin', and not with dns_challenge 'rfc2136' as before: make sure"
         " that this works for www.example, mail.example, or set another challenge for 'new' in config.yml on all nodes"
         " (changes apply within 30 s)",
         "'new' can't issue for *.example: a wildcard requires dns-01: set the certificate's dns_challenge"
