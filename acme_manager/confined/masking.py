@@ -19,6 +19,8 @@ _SECRET = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
 _FILE = "_FILE"  # ends the name of a variable that has the path of a file with the value
 _PATH = "_PATH"  # ends one that has the path of anything: KEY_PATH is no key
 _NAMES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # of an object in Kubernetes
+_PUBLIC_SUFFIXES = ("_PROVIDER", "_REGION")  # variables with identifiers such as route53 or eu-west-1
+_IDENTIFIER = re.compile(r"[a-z][a-z0-9_-]{1,31}")
 _PLAIN = re.compile(r"(https?://)?([a-z0-9_-]+\.)+[a-z]{2,}(:[0-9]+)?/?|(/[\w.-]+)+/?|[0-9]{1,5}[a-z]?|[a-z_]+")
 
 # The end of a program's output may begin within a key.
@@ -59,8 +61,13 @@ def _secrets(env: Mapping[str, str]) -> Iterator[str]:
                 yield read_value(value)
         elif name in _NAMES or (name.endswith(_PATH) and value.startswith("/")):
             continue
-        elif _SECRET.search(name) or not _is_plain(value):
+        elif _SECRET.search(name) or not (_is_plain(value) or _is_public_identifier(name, value)):
             yield value
+
+
+def _is_public_identifier(name: str, value: str) -> bool:
+    """Return True for the name of a provider or a region. In other variables, a word with digits may be a password."""
+    return name.endswith(_PUBLIC_SUFFIXES) and _IDENTIFIER.fullmatch(value) is not None
 
 
 def _is_plain(value: str) -> bool:

@@ -24,7 +24,10 @@ LIMITS = ("as", "core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "s
 
 _LARGEST = 512 << 20  # bytes
 _CHUNK = 1 << 20
-ANOTHER_FOLDER = "set TMPDIR to one where it may write and run programs (for a service in /etc/default), and restart it"
+ANOTHER_FOLDER = (
+    "set TMPDIR to a writable directory that allows execution (for the service, in its file in /etc/default), then "
+    "restart the service"
+)
 _HEAD = 256  # bytes; Linux reads the first line no further
 _ELF, _MACHINE = b"\x7fELF", slice(18, 20)  # elf(5)
 _ALSO_RUNS = {b"\x3e\x00": b"\x03\x00", b"\xb7\x00": b"\x28\x00"}  # 32-bit programs on x86-64 and AArch64
@@ -103,13 +106,13 @@ def checked_copy(program: Program, folder: Path) -> tuple[Path, Path]:
             os.chown(work, account.pw_uid, account.pw_gid)
     except OSError as error:
         as_user = f" as user '{program.user}'" if account else ""
-        where = f": make room in {folder.parent}, where programs are copied to"
+        where = f": free up space in {folder.parent}, where programs are copied before they run"
         why = f"{error.strerror or error}{where if error.errno in DISK_FULL else ''}"
         raise ProgramRefused(f"{program.path} can't be run{as_user}: {why}") from error
     if program.checksum is not None and found != program.checksum.lower():
         raise ProgramRefused(
-            f"{program.path} does not match its checksum: its SHA-256 is {found}, "
-            f"the configuration has {program.checksum.lower()}"
+            f"{program.path} does not match its checksum: its SHA-256 is {found}, the configuration has "
+            f"{program.checksum.lower()}; if you changed the file, update the configured checksum"
         )
     return copy, work
 
@@ -137,12 +140,12 @@ def _see_that_it_starts(path: Path, head: bytes) -> None:
         with Path("/proc/self/exe").open("rb") as own:
             ours = own.read(20)[_MACHINE]
         if head[_MACHINE] not in {ours, _ALSO_RUNS.get(ours)}:
-            raise ProgramRefused(f"{path} is built for a different machine type")
+            raise ProgramRefused(f"{path} is built for a different CPU architecture")
         return
     line = head[:_HEAD].partition(b"\n")[0]
     if not line.startswith(b"#!"):
         raise ProgramRefused(
-            f"{path} is neither a program for Linux nor a script: a script needs a first line such as #!/bin/sh"
+            f"{path} is neither a Linux executable nor a script: a script needs a first line such as #!/bin/sh"
         )
     if line.endswith(b"\r"):
         raise ProgramRefused(f"{path} has Windows line endings; convert it with dos2unix")

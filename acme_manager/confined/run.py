@@ -55,9 +55,12 @@ def trouble() -> str:
     if shutil.which("prlimit") is None:
         return "plugins need the program prlimit, which is missing; install the package util-linux"
     if len(_marks()) < _FEWEST:
-        return f"the limit RLIMIT_MSGQUEUE of this process must be at least {2 * _FEWEST} bytes (LimitMSGQUEUE=)"
+        return (
+            f"to run plugins, the limit RLIMIT_MSGQUEUE of this process must be at least {2 * _FEWEST} bytes; raise "
+            "LimitMSGQUEUE= in the systemd unit"
+        )
     if not Path(f"/proc/self/task/{os.getpid()}/children").exists():
-        return "/proc must be mounted, and list the children of processes (CONFIG_PROC_CHILDREN)"
+        return "to run plugins, /proc must be mounted and list child processes (kernel option CONFIG_PROC_CHILDREN)"
     return ""
 
 
@@ -116,7 +119,11 @@ async def _nothing_left(mark: int, program: Program) -> AsyncIterator[None]:
         with trio.move_on_after(_TIDY_SECONDS, shield=True):
             left = await _end_strays(mark)
             if left:
-                _log.error("processes of a program could not be ended", program=str(program.path), pids=left)
+                _log.error(
+                    "can't kill the leftover processes of an external program; kill them manually",
+                    program=str(program.path),
+                    pids=left,
+                )
 
 
 @asynccontextmanager
@@ -126,7 +133,9 @@ async def _own_folder() -> AsyncIterator[Path]:
     try:
         folder = Path(await trio.to_thread.run_sync(create, limiter=_files))
     except OSError as error:
-        raise ProgramRefused(f"there is no folder to copy programs to: {error}; {ANOTHER_FOLDER}") from error
+        raise ProgramRefused(
+            f"can't create a temporary directory to run the program in: {error}; {ANOTHER_FOLDER}"
+        ) from error
     try:
         yield folder
     finally:
@@ -144,7 +153,9 @@ def _remove(folder: Path) -> None:
                 Path(inner, name).chmod(0o700, follow_symlinks=False)
     shutil.rmtree(folder, ignore_errors=True)
     if folder.exists():
-        _log.error("folder of a program could not be removed", folder=str(folder))
+        _log.error(
+            "can't remove the temporary directory of an external program; delete it manually", folder=str(folder)
+        )
 
 
 def _prlimit() -> str:

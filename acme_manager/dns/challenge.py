@@ -52,10 +52,10 @@ class TxtRecord:
 def record_of(trace: Trace) -> TxtRecord:
     """Read what `TxtRecord.trace` wrote. Raises DnsFailed if it is not the trace of a dns-01 challenge."""
     if missing := [name for name in ("provider", "name", "value") if name not in trace]:
-        raise DnsFailed(f"a stored trace of a DNS challenge lacks '{missing[0]}'")
+        raise DnsFailed(f"can't clean up a DNS challenge: its stored cleanup record has no '{missing[0]}'")
     record = TxtRecord(**{field.name: trace.get(field.name, "") for field in attrs.fields(TxtRecord)})
     if trace.get("type", CHALLENGE_TYPE) != CHALLENGE_TYPE or not (record.provider and record.name and record.value):
-        raise DnsFailed("a stored trace does not belong to a dns-01 challenge")
+        raise DnsFailed("can't clean up a DNS challenge: the stored cleanup record is not for a dns-01 challenge")
     return record
 
 
@@ -96,14 +96,15 @@ def record_name(identifier: Identifier, account: str = "") -> str:
     Raises DnsFailed for an IP address, which dns-01 can't validate (RFC 8738), and for a name that is too long.
     """
     if identifier.type is not IdentifierType.DNS:
-        raise DnsFailed(f"{identifier} is an IP address, which dns-01 can't validate, only an http_challenge")
+        raise DnsFailed(f"{identifier} is an IP address, which dns-01 can't validate; use an http_challenge")
     name = f"_acme-challenge.{identifier.base.rstrip('.').lower()}"
     if account:
         digest = hashlib.sha256(account.encode()).digest()[:10]
         name = f"_{b32encode(digest).decode().lower()}.{name}"
     if len(name) > LONGEST_NAME:
         raise DnsFailed(
-            f"{identifier} is too long for dns-01: its record's name would exceed {LONGEST_NAME} characters"
+            f"{identifier} is too long for dns-01: the name of its TXT record would exceed {LONGEST_NAME} characters; "
+            "use a shorter name or an http_challenge"
         )
     return name
 

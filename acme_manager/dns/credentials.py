@@ -65,7 +65,11 @@ def choose(
     if named is not None:
         if named.zones and not any(within(name, zone) for zone in named.zones):
             zones = ", ".join(named.zones)
-            raise DnsFailed(f"DNS credentials '{wanted}' are for {zones}, which {name} is not part of", cause="zone")
+            raise DnsFailed(
+                f"DNS credentials '{wanted}' are limited to {zones}, which does not include {name}; choose another "
+                f"dns_challenge, or add the zone to dns_credentials.{wanted}.zones",
+                cause="zone",
+            )
         return [Choice(named.provider, wanted)]
     fitting = {
         one.name: (-len(zone), not one.owners)
@@ -79,7 +83,9 @@ def choose(
         return [Choice(sets[one].provider, one) for one, rank in sorted(fitting.items()) if rank == best]
     if wanted == AUTO:
         usable = [zone for one in sets.values() if allowed(one, owner, twins) for zone in one.zones]
-        told = f"no DNS credentials are configured for the zone of {name} (dns_credentials)"
+        told = (
+            f"no DNS credentials are configured for the zone of {name}: add the zone to dns_credentials in config.yml"
+        )
         raise DnsFailed(told + did_you_mean_domain([name], usable), cause="zone")
     return [Choice(wanted)]
 
@@ -144,7 +150,7 @@ def _text(value: object, where: str) -> str:
         return value
     if isinstance(value, int) and not isinstance(value, bool):
         return str(value)
-    raise DnsFailed(f"{where}: must be a string", cause="credentials")
+    raise DnsFailed(f"{where}: the value must be a string", cause="credentials")
 
 
 class Use(msgspec.Struct, frozen=True):

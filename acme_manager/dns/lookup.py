@@ -97,10 +97,17 @@ def remedy_for_views(own: str, zone: str) -> str:
     """Return what helps if a provider writes into its zone `own`, and this host finds the name in `zone`."""
     if within(zone, own):
         return (
-            f"if only this network has the zone {zone}, set dns_zones.{zone}.resolvers in config.yml to some that see "
-            f"what the CA sees; otherwise let the provider manage {zone}"
+            f"if the zone {zone} exists only in your network (split-horizon DNS), set dns_zones.{zone}.resolvers in "
+            f"config.yml to public resolvers; otherwise host {zone} at the DNS provider"
         )
-    return f"delegate {own} to the provider's server, or make sure that the CA's resolvers see that zone"
+    return (
+        f"delegate {own} to the DNS provider's name server, or make sure that the CA's resolvers can resolve that zone"
+    )
+
+
+def remedy_for_unhosted_zone(name: str, zone: str) -> str:
+    """Return what to do if the DNS provider does not host `zone`, in which the challenge record `name` belongs."""
+    return f"host the zone {zone} at the DNS provider, or add a CNAME record from {name} to a zone that it hosts"
 
 
 def _servers(pairs: tuple[tuple[str, int], ...]) -> tuple[Server, ...]:
@@ -140,7 +147,9 @@ class Lookup:
             with suppress(dns.resolver.NoResolverConfiguration):
                 self._system = tuple(Server(str(server)) for server in dns.resolver.Resolver().nameservers)
             if not self._system:
-                raise DnsFailed("this server has no resolver in /etc/resolv.conf or ACME_MANAGER_DNS_RESOLVERS")
+                raise DnsFailed(
+                    "this server has no DNS resolver: add one to /etc/resolv.conf, or set ACME_MANAGER_DNS_RESOLVERS"
+                )
         return self._system
 
     async def places(self, name: str, primary: Primary | None = None) -> tuple[str, ...]:
@@ -250,9 +259,12 @@ class Lookup:
         path = [name]
         while (alias := alias_of(answer := await ask(path[-1]), path[-1])) is not None:
             if alias in path:
-                raise DnsFailed(f"the CNAME records of {name} form a loop: {' -> '.join([*path, alias])}")
+                raise DnsFailed(
+                    f"the CNAME records of {name} form a loop: {' -> '.join([*path, alias])}; correct one of these "
+                    "records"
+                )
             if len(path) > MAX_HOPS:
-                raise DnsFailed(f"more than {MAX_HOPS} CNAME records in a row: {' -> '.join(path)}")
+                raise DnsFailed(f"more than {MAX_HOPS} CNAME records in a row: {' -> '.join(path)}; shorten the chain")
             path.append(alias)
         return path[-1], answer
 
@@ -302,7 +314,9 @@ class Lookup:
                     self._zones.put(name, own if own is not None else zone)
                 return _Found(own if own is not None else zone, answer)
             zone, configured, hosts = below, (), delegated(answer, below)
-        raise DnsFailed(f"the zone of {name} can't be found: more than {_MAX_CUTS} delegations in a row")
+        raise DnsFailed(
+            f"the zone of {name} can't be found: more than {_MAX_CUTS} delegations in a row; check its NS records"
+        )
 
     async def _zone_of(self, names: Sequence[str], *, refers: bool = False) -> str:
         """Walk up from the first of `names` until an SOA record is found.
@@ -325,7 +339,26 @@ class Lookup:
             if zone is not None:
                 self._zones.put(names[0], zone)
                 return zone
-        raise failure or DnsFailed(f"the resolvers know no zone that contains {names[0]}", cause="zone")
+        if configured:
+            raise self._not_authoritative(names[0], failure)
+        raise failure or DnsFailed(
+            f"the DNS resolvers found no zone that contains {names[0]}; check the spelling, and that the domain is "
+            "registered",
+            cause="zone",
+        )
+
+    def _not_authoritative(self, name: str, refusal: DnsFailed | None) -> DnsFailed:
+        """Return the error for servers in `dns_zones` that do not serve the zone of `name`, such as resolvers."""
+        zone = next(parent for parent in enclosing(name) if parent in self._config.zones)
+        servers = ", ".join(map(str, self.rules(name).servers))
+        reason = str(refusal) if refusal else f"no zone that contains {name} was found at {servers}"
+        remedy = (
+            f"dns_zones.{zone}.servers in config.yml must list authoritative name servers; "
+            f"list resolvers in dns_zones.{zone}.resolvers instead"
+        )
+        if refusal:
+            return RefusedName(f"{reason}. {remedy}", server=refusal.server, cause=refusal.cause)
+        return DnsFailed(f"{reason}. {remedy}", cause="zone")
 
     async def _servers_of(self, zone: str, delegated_to: Sequence[str] = ()) -> tuple[Server, ...]:
         """Return a zone's servers, or those that its parent names: many routers hide the zone of their network."""
@@ -335,7 +368,9 @@ class Lookup:
         servers = tuple(sorted(chain.from_iterable(await together(self._at, hosts))))
         if not servers:
             names = ", ".join(hosts) or "none"
-            raise DnsFailed(f"no name server of zone {zone} has an address; its NS records: {names}")
+            raise DnsFailed(
+                f"no name server of zone {zone} has an IP address (NS records: {names}); correct the zone's NS records"
+            )
         self._servers.put(zone, servers)
         return servers
 
@@ -354,7 +389,9 @@ class Lookup:
                     break
                 servers = servers or others  # if neither can be reached, the error names the first
         except DnsFailed as error:
-            _log.warning("name server not found", host=host, error=str(error))
+            _log.warning(
+                "can't resolve the address of a name server; skipping this name server", host=host, error=str(error)
+            )
         return servers
 
     async def _resolve(self, name: str, kind: RdataType, configured: Sequence[Server] = ()) -> Message:

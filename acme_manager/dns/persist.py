@@ -99,7 +99,11 @@ class PersistSolver(msgspec.Struct, frozen=True):
         """Check that the records exist. Raises DnsFailed with all those that must be created."""
         usable = [one for one in challenges if one.identifier.type is IdentifierType.DNS and one.issuers]
         if unknown := [one.identifier for one in challenges if one not in usable]:
-            raise DnsFailed(f"{PERSIST_TYPE}: the CA does not specify a record for {listed(unknown)}", cause="input")
+            raise DnsFailed(
+                f"{PERSIST_TYPE}: the CA does not specify a record for {listed(unknown)}; choose another challenge "
+                "type",
+                cause="input",
+            )
 
         async def missing(challenge: Challenge) -> str:
             grant = PersistRecord(issuers=challenge.issuers, account=challenge.account, wildcard=challenge.wildcard)
@@ -109,7 +113,7 @@ class PersistSolver(msgspec.Struct, frozen=True):
         lines = [line for line in dict.fromkeys(await together(missing, challenges, at_once=_AT_ONCE)) if line]
         if lines:
             raise DnsFailed(
-                f"{PERSIST_TYPE} requires records that do not exist; create: {', '.join(lines)}", cause="input"
+                f"{PERSIST_TYPE} requires DNS records that do not exist; create: {', '.join(lines)}", cause="input"
             )
         return ()
 
@@ -121,4 +125,7 @@ class PersistSolver(msgspec.Struct, frozen=True):
     async def remove(self, traces: Sequence[Trace]) -> None:
         """Raise DnsFailed if another kind of solver left something behind."""
         if traces:
-            raise DnsFailed(f"the challenge was presented by another method, before {PERSIST_TYPE} was configured")
+            raise DnsFailed(
+                f"can't clean up an earlier challenge: it was created with another method, before {PERSIST_TYPE} was "
+                "configured"
+            )

@@ -232,13 +232,15 @@ class PluginSessions:
         await session.listener.bind(session.path)
         session.listener.listen(1)
         self._nursery.start_soon(partial(session.see_through, start))
-        slow = DnsFailed(f"the record of {key[0]} was not written within {within:g} s", cause="unavailable")
+        slow = DnsFailed(
+            f"the DNS plugin did not create the TXT record {key[0]} within {within:g} s", cause="unavailable"
+        )
         with ending_after(within, slow):
             await session.written()
         if session.connection is None:
             session.let_go()
             del self._sessions[key]
-            raise session.error or DnsFailed(f"the plugin ended without keeping the record of {key[0]} in place")
+            raise session.error or DnsFailed(f"the DNS plugin exited without keeping the TXT record {key[0]} in place")
 
     async def remove(self, key: tuple[str, str], within: float) -> bool:
         """Let a session remove its record, and wait until it has. Returns False if none has it. Raises DnsFailed."""
@@ -253,7 +255,9 @@ class PluginSessions:
             ended = session.ended.is_set()
             session.scope.cancel(reason="it had its time")
         if not ended:
-            raise DnsFailed(f"the record of {key[0]} was not removed within {within:g} s", cause="unavailable")
+            raise DnsFailed(
+                f"the DNS plugin did not remove the TXT record {key[0]} within {within:g} s", cause="unavailable"
+            )
         if session.error:
             raise session.error
         return True
@@ -295,7 +299,10 @@ class PluginProvider(msgspec.Struct, frozen=True, kw_only=True):
         change = await self._change(CLEANUP, name, value)
         async with self._turn(change):
             if self.sweeps and self.is_needed(name):
-                raise DnsFailed(f"another order has a record of {name}, which {self.plugin.name} might remove as well")
+                raise DnsFailed(
+                    f"the TXT record {name} was not removed yet: another order uses the same name, and "
+                    f"{self.plugin.name} might remove its record as well"
+                )
             if not (self.sessions and await self.sessions.remove((name, value), self.plugin.timeout)):
                 await self._run(self.plugin, change)
 
@@ -329,7 +336,7 @@ class PluginProvider(msgspec.Struct, frozen=True, kw_only=True):
         refusal = read_refusal(done.said)
         told = refusal.error if refusal else f"exit code {done.returncode}; {LEADERS_LOG}"
         raise DnsFailed(
-            f"plugin '{self.plugin.name}' failed to {change.action} the record of {change.name}: {told}",
+            f"plugin '{self.plugin.name}' failed to {change.action} the TXT record {change.name}: {told}",
             cause=(refusal.cause or self.cause_of(refusal.error)) if refusal else "",
             retry_after=refusal.retry_after if refusal else None,
         )
@@ -412,4 +419,8 @@ class Descriptions:
         try:
             self._known[plugin.name] = plugin, read_description(await self._runner.describe(plugin))
         except PluginFailed as error:
-            _log.warning("plugin could not describe itself", plugin=plugin.name, error=str(error))
+            _log.warning(
+                "can't read the plugin's description; using default settings for the plugin",
+                plugin=plugin.name,
+                error=str(error),
+            )

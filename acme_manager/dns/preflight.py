@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from acme_manager.dns.challenge import CHALLENGE_TYPE, PERSIST_TYPE, ServerAnswer, TxtRecord, record_name
 from acme_manager.dns.credentials import Choice
-from acme_manager.dns.lookup import Lookup, remedy_for_views
+from acme_manager.dns.lookup import Lookup, remedy_for_unhosted_zone, remedy_for_views
 from acme_manager.dns.persist import PersistRecord, is_granted, record_line
 from acme_manager.dns.providers import KnowsItsZones
 from acme_manager.dns.solver import DnsObserver, DnsSolver, DnsSolvers
@@ -68,9 +68,13 @@ async def _hidden_address(dns: DnsSolvers, name: str) -> list[Finding]:
             own, below, beside = [set((await dns.lookup.records(one, kind)).data) for one in around]
             if own and own == below == beside:
                 detail = (
-                    "it has its address from a wildcard record, which doesn't apply as long as there is a challenge"
+                    "the name gets its address from a wildcard DNS record, which stops applying while the "
+                    "_acme-challenge record exists"
                 )
-                remedy = f"give {name} all of the wildcard's records; otherwise it can't be reached for that minute"
+                remedy = (
+                    f"copy the wildcard's DNS records to {name}; otherwise the name does not resolve during "
+                    "validation (about a minute)"
+                )
                 return [Finding(check=CHALLENGE_TYPE, ok=None, detail=detail, remedy=remedy)]
     return []
 
@@ -84,13 +88,14 @@ async def _look_at_place(dns: DnsSolvers, solver: DnsSolver, name: str, target: 
     if len(choices) == 1:
         return found
     return [
-        replace(one, detail=f"with '{by.credentials}', {one.detail}") for by, one in zip(choices, found, strict=True)
+        replace(one, detail=f"with the DNS credentials '{by.credentials}', {one.detail}")
+        for by, one in zip(choices, found, strict=True)
     ]
 
 
 def _unusable(error: DnsFailed) -> Finding:
     ok = None if error.cause == "unavailable" else False
-    remedy = "have the operator correct that, or choose another dns_challenge"
+    remedy = "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
     return Finding(check=CHALLENGE_TYPE, ok=ok, detail=str(error), remedy=remedy)
 
 
@@ -101,25 +106,27 @@ async def _look_at_provider(dns: DnsSolvers, solver: DnsSolver, choice: Choice, 
         return _unusable(error)
     zone = await dns.lookup.zone_of(target)
     if missing := missing_domain(target, zone):
-        remedy = "check the spelling, and whether it has expired; a new domain may not have been published yet"
+        remedy = "check the spelling, and whether the domain has expired; a new domain may not have been published yet"
         return Finding(
             check=CHALLENGE_TYPE, ok=False, detail=f"the domain {missing} does not exist in DNS", remedy=remedy
         )
-    where = f"its _acme-challenge record belongs {f'at {target} (CNAME), ' if target != name else ''}in zone {zone}"
+    where = f"the _acme-challenge record belongs {f'at {target} (CNAME), ' if target != name else ''}in zone {zone}"
     if not isinstance(provider, KnowsItsZones):
-        detail = f"{where}; whether the provider can write it is only known once it does"
+        detail = f"{where}; the DNS provider's write access is not tested until the order is placed"
         return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail)
     try:
         own = await provider.own_zone(target)
     except DnsFailed as error:
         if error.cause != "zone":
             return _unusable(error)
-        remedy = f"let the provider manage zone {zone}, or have a CNAME record lead {name} into a zone that it manages"
+        remedy = remedy_for_unhosted_zone(name, zone)
         return Finding(check=CHALLENGE_TYPE, ok=False, detail=f"{where}, but {error}", remedy=remedy)
     if own != zone:
-        detail = f"{where}, but the provider would write into its zone {own}: the CA may see other zones than we"
+        detail = f"{where}, but the DNS provider would write to its zone {own}, which the CA may not see"
         return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail, remedy=remedy_for_views(own, zone))
-    return Finding(check=CHALLENGE_TYPE, ok=True, detail=f"{where}, which the provider manages")
+    return Finding(
+        check=CHALLENGE_TYPE, ok=True, detail=f"{where}, which the DNS provider hosts (write access was not tested)"
+    )
 
 
 async def look_at_grants(
@@ -134,10 +141,16 @@ async def look_at_grants(
         except DnsFailed as error:
             return str(identifier), Finding(check=PERSIST_TYPE, ok=None, detail=str(error))
         if there:
-            return str(identifier), Finding(check=PERSIST_TYPE, ok=True, detail="a record authorizes our account")
+            return str(identifier), Finding(
+                check=PERSIST_TYPE, ok=True, detail="a TXT record authorizes the issuer's ACME account"
+            )
         record = record_line(identifier, grant)
         return str(identifier), Finding(
-            check=PERSIST_TYPE, ok=False, detail="no record for our account", remedy=f"create: {record}", record=record
+            check=PERSIST_TYPE,
+            ok=False,
+            detail="no TXT record authorizes the issuer's ACME account",
+            remedy=f"create this DNS record: {record}",
+            record=record,
         )
 
     return merged(await together(one, identifiers, at_once=_AT_ONCE))
@@ -163,10 +176,10 @@ class _Steps(DnsObserver):
     def outcome(self) -> str:
         """Return why a CA would be asked by then."""
         if not self.shown:
-            return "no server is queried, as configured"
+            return "propagation is not checked, as configured"
         if set(self.shown.values()) == {_SHOWS}:
             return "all queried servers show the record"
-        return "a CA would be asked, since the other servers do not prove that the record is missing"
+        return "an order would continue: some name servers gave no clear answer, but none reports the record as missing"
 
     @override
     def written(self, record: TxtRecord) -> None:
@@ -194,7 +207,7 @@ async def try_record(solvers: DnsSolvers, provider: str, domain: str, say: Say, 
     traces = await solver.plan([challenge])
     name, value = traces[0]["name"], traces[0]["value"]
     zone = await solvers.lookup.zone_of(name)
-    where = f" in the zone {zone}" if zone else ", but no such domain is in DNS"
+    where = f" in the zone {zone}" if zone else ", but the domain does not exist in DNS"
     steps.tell(f"the record for {domain} belongs at {name}{where}")
     async with solver.presented(traces):
         steps.tell(steps.outcome())

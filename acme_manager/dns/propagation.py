@@ -21,7 +21,10 @@ from acme_manager.structure import together
 _FIRST_PAUSE, _GROWTH = 0.05, 1.6  # short at first, because most servers show a record immediately
 _COMPLAINTS = 5
 _SILENCE = 5.0  # seconds that silent servers are waited for once all others show the record
-_STUCK = "The zone has the same serial number with and without it, but secondaries only fetch what has a new one. "
+_STUCK = (
+    "Name servers with and without the record have the same SOA serial, so secondaries do not transfer the zone: "
+    "make the primary increase the serial. "
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -37,12 +40,18 @@ def explain(answers: Mapping[tuple[str, Server], ServerAnswer], timeout: float, 
     """Return the error for what was not visible in time: the servers concerned, and what each returned instead."""
     missing = sorted((server, name, one.words) for (name, server), one in answers.items() if not one.complete)
     if not missing:
-        return DnsFailed(f"the name servers could not be found within {timeout:g} s")
+        return DnsFailed(
+            f"the zone's name servers could not be found within {timeout:g} s; check the zone's NS records and this "
+            "server's DNS resolvers"
+        )
     parts = [f"{server} does not return the TXT record of {name}: it {words}" for server, name, words in missing]
     if len(parts) > _COMPLAINTS:
         parts[_COMPLAINTS:] = [f"and {len(parts) - _COMPLAINTS} more"]
-    remedy = f"{why}If it only takes longer, set dns_zones.ZONE.timeout in the server's config.yml to more seconds"
-    return DnsFailed(f"not visible in DNS after {timeout:g} s: {'; '.join(parts)}. {remedy}", server=str(missing[0][0]))
+    remedy = f"{why}If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
+    return DnsFailed(
+        f"the challenge record is not visible in DNS after {timeout:g} s: {'; '.join(parts)}. {remedy}",
+        server=str(missing[0][0]),
+    )
 
 
 class Visibility(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,7 +128,10 @@ class Propagation:
             raise explain(answers, max(late.values()), await self._why(next(iter(late)), answers))
         unsure = {f"{at} {one.words}": None for (_, at), one in answers.items() if not (one.complete or one.denies)}
         if unsure:
-            _log.warning("the CA is asked although some servers do not show the TXT record", servers=list(unsure))
+            _log.warning(
+                "some name servers did not confirm the TXT record; asking the CA to validate anyway",
+                servers=list(unsure),
+            )
         ttls = dict[str, int]()
         for (name, _), answer in answers.items():
             if answer.values:

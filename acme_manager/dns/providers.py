@@ -25,7 +25,7 @@ from acme_manager.shipped_plugin import WEB
 
 COMMON = ("_TTL", "_POLLING_INTERVAL", "_PROPAGATION_TIMEOUT", "_HTTP_TIMEOUT", "_SEQUENCE_INTERVAL")
 """The variables that nearly every provider has, each with the provider's prefix. They set times and are not secret."""
-_QUOTED = "is in quotes, which are part of the value: Docker's --env-file and Kubernetes keep them"
+_QUOTED = "is in quotes, which Docker's --env-file and Kubernetes keep as part of the value; remove the quotes"
 
 
 def quoted(names: Iterable[str], environ: Mapping[str, str]) -> Iterator[Complaint]:
@@ -39,7 +39,11 @@ def quoted(names: Iterable[str], environ: Mapping[str, str]) -> Iterator[Complai
 def which_instead(name: str, known: Iterable[str], provider: str) -> str:
     """Return the end of an error about a variable that a provider does not know."""
     near = difflib.get_close_matches(name, list(known), n=1)
-    return f"; did you mean {near[0]}?" if near else f"; -dns.show {provider} lists them"
+    return (
+        f"; did you mean {near[0]}?"
+        if near
+        else (f"; 'acme-manager-server -dns.show {provider}' lists the valid variables")
+    )
 
 
 class ProviderVariables:
@@ -72,7 +76,7 @@ class ProviderVariables:
         """Return a string that must be set; `what` says what it should be."""
         value = self.text(key)
         if not value and self.variable(key) not in {complaint.where for complaint in self.complaints}:
-            self.complain(key, f"is not set for the server; it must be {what}")
+            self.complain(key, f"is not set in the server's environment or .env file; it must be {what}")
         return value
 
     def seconds(self, key: str, default: float) -> float:

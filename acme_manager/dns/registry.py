@@ -184,7 +184,10 @@ def read_variables(shipped: Shipped, environ: Mapping[str, str]) -> tuple[Mappin
     if shipped.one_of and not any(map(settings.text, shipped.one_of)):
         (name, what), *others = shipped.one_of.items()
         alternatives = ", ".join(other for other, _ in others)
-        settings.complain(name, f"is not set for the server; it must be {what}. Alternatives: {alternatives}")
+        settings.complain(
+            name,
+            f"is not set in the server's environment or .env file; it must be {what}. Alternatives: {alternatives}",
+        )
     for name, value in sorted(environ.items()):
         if value and name.startswith(shipped.prefixes) and name not in known and not name.endswith(_WITHOUT_EFFECT):
             instead = which_instead(name, shipped.variables, shipped.name)
@@ -196,8 +199,8 @@ def read_variables(shipped: Shipped, environ: Mapping[str, str]) -> tuple[Mappin
 
 _ACMESH = "acmesh"
 _NEEDED = {
-    "ACMESH_HOME": "the folder in which acme.sh is installed",
-    "ACMESH_PROVIDER": "the name of a script in its dnsapi folder, such as dns_cf",
+    "ACMESH_HOME": "the directory in which acme.sh is installed",
+    "ACMESH_PROVIDER": "the name of a script in acme.sh's dnsapi directory, such as dns_cf",
 }
 _OPTIONAL = ("ACMESH_VARIABLES", "ACMESH_PROPAGATION_TIMEOUT", "ACMESH_POLLING_INTERVAL")
 
@@ -220,7 +223,7 @@ class AcmeShSource(_PluginSource):
         env["ACMESH_VARIABLES"] = settings.text("ACMESH_VARIABLES")
         timing = settings.timing(Timing(timeout=120.0), "ACMESH_")
         for variable in filter(None, map(str.strip, env["ACMESH_VARIABLES"].split(","))):
-            env[variable] = settings.needed(variable, "the value that the script needs, as ACMESH_VARIABLES lists it")
+            env[variable] = settings.needed(variable, "set, because ACMESH_VARIABLES lists it")
         settings.check(f"DNS provider {_ACMESH}")
         return self._provider(_ACMESH, web_variables(environ) | env, timing, lookup, locks=self.locks)
 
@@ -230,7 +233,7 @@ class AcmeShSource(_PluginSource):
             name=_ACMESH,
             tier=Tier.MAPPED,
             source=self.name,
-            summary="acme.sh: a script of its dnsapi",
+            summary="runs a DNS script from acme.sh's dnsapi directory",
             variables=(*_NEEDED, *_OPTIONAL),
         )
 
@@ -286,21 +289,27 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
                 env.setdefault(self._prefix + name.upper(), text)
         for name, variable in wanted.items():
             if self._prefix + name.upper() not in env:
-                settings.complain(variable, "is not set for the server")
+                settings.complain(variable, "is not set in the server's environment or .env file")
         settings.check(f"DNS provider {self.name}")
         return env | {self._prefix + name.upper(): text for name, text in self.fixed.items()}
 
     def _native(self, environ: Mapping[str, str]) -> dict[str, str]:
         env = {name: value for name, value in environ.items() if value and name.startswith(self._prefix)}
         if not env:
-            raise ConfigInvalid(f"DNS provider {self.name}", [Complaint(self.own[0], "is not set for the server")])
+            raise ConfigInvalid(
+                f"DNS provider {self.name}",
+                [Complaint(self.own[0], "is not set in the server's environment or .env file")],
+            )
         return env
 
     def _refuse_others(self, lego: LegoProvider, environ: Mapping[str, str]) -> None:
         """Reject variables that lego supports and lexicon does not, instead of silently ignoring them."""
         mine = {name for option in self.options for name in _spellings(lego, option.variable)}
         others = [
-            Complaint(name, f"can't be used with lexicon, but with lego: {how_to_add('lego')}")
+            Complaint(
+                name,
+                f"is supported only by lego, not by lexicon; remove the variable, or add lego: {how_to_add('lego')}",
+            )
             for name in sorted(own_variables(lego, environ))
             if name.removesuffix("_FILE") not in mine and name not in mine and not name.endswith(COMMON)
         ]
@@ -379,7 +388,7 @@ class _LibrarySource(_PluginSource):
     def remedy(self, name: str) -> str:
         if self.installed or name not in type(self).all():
             return ""
-        return f"{self.name} provides it: {how_to_add(self.name)}"
+        return f"this provider requires {self.name}: {how_to_add(self.name)}"
 
 
 @attrs.frozen
@@ -468,14 +477,20 @@ class Registry:
             self._said[name] = source.name
             _log.info("DNS provider found", provider=name, source=source.name)
             for one in self.doubts(name, environ):
-                _log.warning("variable may be wrong", variable=one.where, reason=one.message)
+                _log.warning(
+                    "a variable of the DNS provider may be wrong; check it in the server's environment or .env file",
+                    variable=one.where,
+                    reason=one.message,
+                )
         return provider
 
     def doubts(self, name: str, environ: Mapping[str, str]) -> Iterator[Complaint]:
         """Yield variables that a provider accepts, but that look wrong."""
         yield from misspelt(name, environ)
         if name in PREFIXES and (gss := wants_gss(environ)) and find_spec("lego_bridge") is None:
-            yield Complaint(gss, f"does nothing without lego, so updates are not signed: {how_to_add('lego')}")
+            yield Complaint(
+                gss, f"requires lego, which is not installed, so DNS updates are not signed: {how_to_add('lego')}"
+            )
         sources = [source for source in self.sources if not isinstance(source, PluginSource)]  # these get none
         found = [one for source in sources for one in source.providers() if one.name == name]
         yield from quoted(sorted({variable for one in found for variable in one.variables}), environ)
@@ -514,7 +529,7 @@ class Registry:
         if near:
             return f"did you mean '{near[0]}'?"
         if len(known) > _MOST_LISTED:
-            return f"the page DNS and plugins lists the {len(known)} that do, as does acme-manager-server -dns.list"
+            return f"the DNS providers page and 'acme-manager-server -dns.list' list all {len(known)} providers"
         return f"available providers: {', '.join(sorted(known))}"
 
 

@@ -223,19 +223,31 @@ class Rfc2136:
         match error:
             case dns.tsig.PeerBadSignature():
                 return (
-                    f"rejects our signature: its TSIG key '{key}' has a different secret or algorithm than ours "
-                    f"({algorithm})"
+                    f"rejects the TSIG signature: its key '{key}' has a different secret or algorithm than the "
+                    f"configured key ({algorithm}); correct the DNS provider's TSIG settings"
                 )
             case dns.tsig.PeerBadKey():
-                return f"does not know the TSIG key '{key}' with the algorithm {algorithm}, or not with our secret"
+                return (
+                    f"does not know the TSIG key '{key}' with the algorithm {algorithm}, or has a different secret "
+                    "for it; correct the DNS provider's TSIG settings"
+                )
             case dns.tsig.PeerBadTime() | dns.tsig.BadTime():
-                return "has a clock that differs from this host's by more than TSIG allows (5 minutes)"
+                return (
+                    "has a clock that differs from this host's by more than TSIG allows (5 minutes); synchronize "
+                    "both clocks with NTP"
+                )
             case dns.tsig.PeerBadTruncation():
-                return "requires longer TSIG signatures than we send"
+                return (
+                    "requires longer TSIG signatures than ACME Manager sends; check the key's algorithm on the name "
+                    "server"
+                )
             case dns.tsig.BadSignature() | dns.tsig.BadKey() | dns.tsig.BadAlgorithm() | dns.message.UnknownTSIGKey():
-                return f"does not sign its responses with the TSIG key '{key}'"
+                return f"does not sign its responses with the TSIG key '{key}'; check that both sides have the same key"
             case _Unsigned():
-                return "did not sign its response to a signed message: this may be a different server, or a forgery"
+                return (
+                    "did not sign its response to a signed message: the response may be forged; check that "
+                    "RFC2136_NAMESERVER names the right server"
+                )
             case _:
                 return f"sent a response that can't be read ({type(error).__name__})"
 
@@ -250,14 +262,18 @@ class Rfc2136:
         if code == REFUSED:
             key = self._settings.key.name.to_text(omit_final_dot=True) if self._settings.key else ""
             return (
-                f"refuses to change {about}: its policy does not allow that for the TSIG key '{key}', "
-                "the zone is frozen until 'rndc thaw', or PowerDNS needs dnsupdate=yes"  # they say the same for all
-            )
+                f"refuses to change {about}. Allow the TSIG key '{key}' in the zone's update policy or, if you "
+                f"delegate challenges to another zone, add the missing CNAME record for {name}. Other causes: the "
+                "zone is frozen ('rndc thaw'), or PowerDNS needs dnsupdate=yes"
+            )  # they say the same for all
         if code in {NOTAUTH, NOTZONE}:
-            return f"does not change {about}: it is not the primary server of that zone"
+            return (
+                f"does not change {about}: it is not the primary server of that zone; set RFC2136_NAMESERVER to the "
+                "primary"
+            )
         if code == SERVFAIL:
-            return f"failed to change {about}; its log has the reason, often that it can't write the zone's journal"
-        return f"did not change {about}"
+            return f"failed to change {about}; see the name server's log (often it can't write the zone's journal)"
+        return f"did not change {about}; see the name server's log"
 
 
 class _Unsigned(dns.exception.DNSException):
@@ -295,7 +311,9 @@ def _from_file(variables: ProviderVariables, path: str) -> Key | None:
     found = _KEY.search(_COMMENT.sub(" ", content))
     fields = {match["field"]: match["value"] for match in _FIELD.finditer(found["body"])} if found else {}
     if found is None or "secret" not in fields:
-        variables.complain("TSIG_FILE", f"'{path}' has no statement: key NAME {{ algorithm ...; secret ...; }};")
+        variables.complain(
+            "TSIG_FILE", f"'{path}' contains no key statement of the form: key NAME {{ algorithm ...; secret ...; }};"
+        )
         return None
     where = "TSIG_FILE"
     algorithm = fields.get("algorithm", "hmac-sha1")
@@ -309,7 +327,7 @@ def _key(
     chosen = _ALGORITHMS.get(algorithm[1].rstrip(".").lower())
     if chosen is None:
         variables.complain(
-            algorithm[0], f"'{algorithm[1]}' is not a supported TSIG algorithm; those are {', '.join(_ALGORITHMS)}"
+            algorithm[0], f"'{algorithm[1]}' is not a supported TSIG algorithm; use one of {', '.join(_ALGORITHMS)}"
         )
     octets = from_base64(secret[1])
     if not octets:

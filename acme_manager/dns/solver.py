@@ -22,7 +22,7 @@ from acme_manager.dns.challenge import (
     record_of,
 )
 from acme_manager.dns.credentials import Choice, Secrets, Twins, Use, allowed, choose, has_sets, nobody, uses_of
-from acme_manager.dns.lookup import Lookup, Primary, remedy_for_views
+from acme_manager.dns.lookup import Lookup, Primary, remedy_for_unhosted_zone, remedy_for_views
 from acme_manager.dns.persist import PersistSolver
 from acme_manager.dns.plugin import PluginProvider
 from acme_manager.dns.propagation import Awaited, Propagation, Visibility
@@ -151,7 +151,9 @@ class DnsSolvers:
         that the owner may not use, and ConfigInvalid if the provider's variables are wrong.
         """
         if name in self._credentials and not self.allows(self._credentials[name], owner):
-            _log.info("DNS credentials are for other owners", credentials=name, owner=owner)
+            _log.info(
+                "request rejected: the DNS credentials are restricted to other owners", credentials=name, owner=owner
+            )
             raise self._registry.missing(name)  # owners don't learn which ones others have
         ready = {}
         if name != AUTO and not has_sets(self._credentials, name):
@@ -184,7 +186,11 @@ class DnsSolvers:
             return self.provider(choice.provider)
         credentials = self._credentials.get(choice.credentials)
         if credentials is None:
-            raise DnsFailed(f"the DNS credentials '{choice.credentials}' no longer exist", cause="credentials")
+            raise DnsFailed(
+                f"the DNS credentials '{choice.credentials}' no longer exist; restore them under dns_credentials in "
+                "config.yml, or choose another dns_challenge",
+                cause="credentials",
+            )
         variables = await self.secrets.variables(credentials)
         try:
             provider = self._registry.provider(choice.provider, variables, self.lookup)
@@ -267,7 +273,8 @@ class DnsSolver:
                 there = not error.cause and is_there(str(error))  # as an earlier process left it
                 if record in needed and not there:
                     raise
-                event = "TXT record exists already" if there else "TXT record not written by a further provider"
+                skipped = "an additional DNS provider did not write the TXT record; continuing without it"
+                event = "TXT record exists already; using the existing record" if there else skipped
                 _log.warning(event, name=record.name, reason=str(error))
                 refused[str(error)] = None
                 return record if there else None
@@ -349,7 +356,22 @@ class DnsSolver:
                     told = f"the domain {missing} does not exist in DNS, or has expired: {failure}"
                     failure = DnsFailed(told, server=failure.server, cause="zone")
                     break
+                if failure.cause == "zone" and await self._is_zone_unhosted(record):
+                    remedy = remedy_for_unhosted_zone(record.name, await self._shared.lookup.zone_of(record.name))
+                    failure = DnsFailed(f"{failure}; {remedy}", server=failure.server, cause="zone")
+                    break
         raise failure
+
+    async def _is_zone_unhosted(self, record: TxtRecord) -> bool:
+        """Return True if the record's provider reports that it has no zone for the record."""
+        provider = await self._writer.provider_of(record)
+        if not isinstance(provider, KnowsItsZones):
+            return False
+        try:
+            await provider.own_zone(record.name)
+        except DnsFailed as error:
+            return error.cause == "zone"
+        return False
 
     async def _other_views(self, records: Sequence[TxtRecord]) -> list[str]:
         """Return what is known about records in other zones than those in which this host finds their names."""
@@ -362,7 +384,9 @@ class DnsSolver:
                         continue
                     own, zone = await provider.own_zone(record.name), await self._shared.lookup.zone_of(record.name)
                     if own != zone:
-                        found[f"the provider wrote into its zone {own}: {remedy_for_views(own, zone)}"] = None
+                        found[f"the DNS provider wrote the record to its zone {own}: {remedy_for_views(own, zone)}"] = (
+                            None
+                        )
         return list(found)
 
     async def _withdraw(self, records: Sequence[TxtRecord]) -> None:
@@ -413,11 +437,14 @@ class DnsMetrics:
         self.changes = counter("acme_manager_dns_record_changes_total", told, ["provider", "action", "outcome"])
         told = "Time a DNS provider took to write or remove one record."
         self.change_seconds = seconds("acme_manager_dns_record_change_seconds", told, ["provider", "action"])
-        told = "Time from writing the last record of an order until every queried server returned all of them."
+        told = (
+            "Time from writing the last TXT record of an order until every queried name server returned all of its "
+            "records."
+        )
         self.propagation_seconds = seconds("acme_manager_dns_propagation_seconds", told, ["provider", "outcome"])
         told = "TXT records that could not be removed after a validation."
         self.left_behind = counter("acme_manager_dns_records_left_behind_total", told, ["provider"])
-        told = "TXT records that could not be removed after a validation, and were removed since."
+        told = "Leftover TXT records that were removed by a later cleanup."
         self.removed_later = counter("acme_manager_dns_records_removed_later_total", told, ["provider"])
 
     def begin(self, provider: str) -> None:

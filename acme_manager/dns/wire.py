@@ -43,7 +43,7 @@ from acme_manager.errors import DnsFailed
 from acme_manager.structure import ExpiringCache, Turn
 
 _VALUES_SHOWN = 3
-_INTERCEPTED = "but without authority: a cache answers in its place"
+_INTERCEPTED = "but not authoritatively: a DNS cache answers in its place"
 _RCODES = {
     Rcode.NXDOMAIN: "reports that the name does not exist (NXDOMAIN)",
     Rcode.REFUSED: "refuses the query (REFUSED)",
@@ -68,7 +68,7 @@ def see(message: Message, wanted: Collection[str]) -> ServerAnswer:
     lack = f"returns {len(there)} of {len(needed)} values" if there else _lack(message, shown)
     if message.flags & AA:
         return ServerAnswer(complete=False, words=lack, values=values, ttl=ttl)
-    whose = "which it may only remember" if message.flags & RD else _INTERCEPTED
+    whose = "possibly from its cache" if message.flags & RD else _INTERCEPTED
     return ServerAnswer(complete=False, words=f"{lack}, {whose}", cached=True)
 
 
@@ -105,7 +105,7 @@ def refusal(message: Message) -> str:
 
 def bogus(message: Message) -> str:
     """Describe the refusal of a resolver that would answer without DNSSEC validation, in such words."""
-    return f"rejects the DNSSEC signatures (SERVFAIL, but it answers if told not to check them){_reasons(message)}"
+    return f"rejects the DNSSEC signatures (SERVFAIL, but it answers with validation disabled){_reasons(message)}"
 
 
 def _reasons(message: Message) -> str:
@@ -196,8 +196,8 @@ _LEAST_PATIENCE = 1.0
 HURRY = 4  # the share of the time for a query that is enough to see whether a server is there
 _SOCKETS = 100  # concurrent queries
 _BLOCKED = (  # many networks let only the resolvers query external servers
-    "if this server can only query its resolvers, set ACME_MANAGER_DNS_PROPAGATIONDISABLEANS=true and "
-    "ACME_MANAGER_DNS_PROPAGATIONRNS=true in its .env"
+    "if a firewall lets this server query only its own resolvers, set ACME_MANAGER_DNS_PROPAGATIONDISABLEANS=true "
+    "and ACME_MANAGER_DNS_PROPAGATIONRNS=true in the server's .env file"
 )
 T = TypeVar("T")
 HostAndPort = tuple[str, int]

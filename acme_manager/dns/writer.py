@@ -79,7 +79,7 @@ class RecordWriter:
                 self._ready[choice] = await self._shared.chosen_provider(choice)
             except Rejected as error:
                 raise DnsFailed(
-                    f"the record of {record.name} can't be changed: {error}", cause="credentials"
+                    f"the TXT record {record.name} can't be changed: {error}", cause="credentials"
                 ) from error
         provider = self._ready[choice]
         if isinstance(provider, PluginProvider):  # lego's programs need to know what the record was made from
@@ -129,13 +129,18 @@ class RecordWriter:
                 failures.append(error)
             except Exception as error:  # noqa: BLE001 a bug in a provider must not hide the result of the validation
                 left[record] = type(error).__name__
-                _log.exception("provider failed", provider=record.provider)
+                _log.exception("DNS provider failed unexpectedly while removing a TXT record", provider=record.provider)
 
         try:
             await together(one, records, at_once=AT_ONCE)
         finally:
             for record, reason in left.items():
-                _log.warning("TXT record not removed", name=record.name, provider=record.provider, reason=reason)
+                _log.warning(
+                    "TXT record not removed after validation; if it remains in DNS, delete it manually",
+                    name=record.name,
+                    provider=record.provider,
+                    reason=reason,
+                )
                 self._shared.metrics.left_behind.labels(record.provider).inc()
                 provider = self._ready.get(choice_of(record))
                 if not (isinstance(provider, PluginProvider) and provider.sessions):  # else its process has ended
@@ -164,7 +169,7 @@ class RecordWriter:
         """Return the record as it is written if the provider can't write at its own name. Raises DnsFailed."""
         name = record.elsewhere
         choice = self._choose(name)
-        _log.info("TXT record belongs where a wildcard's CNAME record leads", name=record.name, target=name)
+        _log.info("writing the TXT record at the target of a wildcard CNAME record", name=record.name, target=name)
         return attrs.evolve(record, provider=choice.provider, credentials=choice.credentials, name=name, elsewhere="")
 
     async def _change(
@@ -238,7 +243,11 @@ class Turns:
             here = [one for one in written if one.name == name]
             if kept := {one.value for one in here if (name, one.value) not in visibility.replaced}:
                 self.keeps |= dict.fromkeys(map(choice_of, here), len(kept))
-                _log.info("names take turns, as the provider keeps few values", name=name, values=len(kept))
+                _log.info(
+                    "validating names in batches, because the DNS provider stores only a few TXT values per name",
+                    name=name,
+                    values=len(kept),
+                )
         for name in self._room(written):
             self._ttls[name] = min(_LONGEST_MEMORY, visibility.ttls.get(name, _LONGEST_MEMORY))
         await trio.sleep_until(max((self._remembered.get(one.name, 0.0) for one in written), default=0.0))
@@ -280,7 +289,7 @@ class DnsPace:
             again_at = trio.current_time() + max(pause, refusal.retry_after or 0.0)
             if refusal.cause != _PASSING or again_at >= self._end_of(began, patience):
                 raise refusal
-            _log.info("DNS provider refused a change, which will be tried again", error=str(refusal), pause=pause)
+            _log.info("DNS provider rejected a change; retrying", error=str(refusal), pause=pause)
             await trio.sleep_until(again_at)
 
     def closed(self, until: float) -> DnsFailed | None:

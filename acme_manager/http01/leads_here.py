@@ -34,7 +34,7 @@ async def leads_here(name: str, addresses: Sequence[str]) -> Seen:
 async def _ask(name: str, address: str) -> Seen:
     known = ip_address(address)
     if known.is_link_local or known.is_multicast or known.is_unspecified:
-        return None, f"no CA can connect to {address}"
+        return None, f"a CA can't connect to the address {address}"
     url = httpx.URL(f"http://{f'[{name}]' if ':' in name else name}/{WELL_KNOWN}/{_NOBODYS}")
     connections = KeptConnections(any_server(), most=1, idle=0)
     with trio.move_on_after(_PATIENCE):
@@ -46,12 +46,16 @@ async def _ask(name: str, address: str) -> Seen:
                 body = await body_of(answer, _LONGEST)
                 if not answer.has_redirect_location:
                     if str(ChallengeNotFound(_NOBODYS)).encode() in (body or b""):
-                        return True, f"{address} leads to this server"
-                    return False, f"{address} leads to another one, which answers with status {answer.status_code}"
+                        return True, f"{address} reaches this server"
+                    return False, (
+                        f"{address} reaches a different server, which answers with status {answer.status_code}"
+                    )
                 url = url.join(answer.headers["location"])
                 if url.host != name or url.port is not None:  # a CA follows it, wherever that is
-                    return None, f"{address} sends it on to {url.scheme}://{url.netloc.decode('ascii')}"
+                    return None, (
+                        f"{address} redirects the challenge request to {url.scheme}://{url.netloc.decode('ascii')}"
+                    )
         except (httpx.TransportError, httpx.InvalidURL) as error:
-            return None, f"from here, {address} can't be asked: {error}"
-        return False, f"{address} redirects it again and again"
-    return None, f"from here, {address} does not answer"
+            return None, f"this server can't connect to {address}: {error}"
+        return False, f"{address} redirects the challenge request too many times"
+    return None, f"{address} does not answer requests from this server"

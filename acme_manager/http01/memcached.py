@@ -31,7 +31,9 @@ class Memcached(Store):
         try:
             return cls(tuple(map(parse_server, place.get("servers", "").split(","))))
         except ValueError as error:
-            raise ChallengeFailed(f"a stored trace of an http-01 response in memcached is invalid: {error}") from None
+            raise ChallengeFailed(
+                f"can't clean up an http-01 response in memcached: the stored cleanup record is invalid: {error}"
+            ) from None
 
     @override
     def place(self) -> Mapping[str, str]:
@@ -57,9 +59,9 @@ class Memcached(Store):
                 with trio.fail_after(_PATIENCE):
                     said = await _ask(server, command)
             except trio.TooSlowError:
-                said = f"it did not respond within {_PATIENCE:g} s"
+                said = f"no response within {_PATIENCE:g} s"
             except (OSError, trio.BrokenResourceError) as error:
-                said = f"it can't be used: {error}"
+                said = f"the connection failed: {error}"
             where = f"memcached server {join_host_port(*server)}"
             return "" if said in good else f"{where}: {said or 'it closed the connection'}"
 

@@ -54,7 +54,9 @@ class S3(Store):
         try:
             known = {name: place[name] for name in _PLACE}
         except KeyError as error:
-            raise ChallengeFailed(f"a stored trace of an http-01 response in S3 lacks {error}") from None
+            raise ChallengeFailed(
+                f"can't clean up an http-01 response in S3: the stored cleanup record has no {error}"
+            ) from None
         style, bundle = place.get("path_style") == "true", place.get("ca_bundle", "")
         config = S3Config(**known, path_style=style, ca_bundle=Path(bundle) if bundle else None)
         return cls(config=config, environ=environ, clock=clock)
@@ -130,8 +132,13 @@ def read_credentials(environ: Mapping[str, str]) -> S3Credentials:
     """Read AWS's own variables, or the files specified by `AWS_…_FILE`. Raises ChallengeFailed."""
     access_key, secret_key = _in_header(environ, "AWS_ACCESS_KEY_ID"), _variable(environ, "AWS_SECRET_ACCESS_KEY")
     if not access_key or not secret_key:
-        told = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or their _FILE forms, for the bucket"
-        raise ChallengeFailed(f"{told}: in .env beside config.yml on all nodes, which read it again within 30 s")
+        told = (
+            "the S3 bucket's credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or their "
+            "_FILE forms)"
+        )
+        raise ChallengeFailed(
+            f"{told} in the .env file next to config.yml on all nodes; the file is reloaded within 30 s"
+        )
     return S3Credentials(access_key, secret_key, _in_header(environ, "AWS_SESSION_TOKEN"))
 
 
@@ -139,7 +146,7 @@ def _in_header(environ: Mapping[str, str], name: str) -> str:
     """Return a value that is sent in a header, without the line breaks of a file. Raises ChallengeFailed."""
     value = "".join(_variable(environ, name).split())
     if not (value.isascii() and value.isprintable()):
-        raise ChallengeFailed(f"{name} contains characters that can't be sent")
+        raise ChallengeFailed(f"{name} contains characters that are not allowed in an HTTP header; correct its value")
     return value
 
 

@@ -43,7 +43,10 @@ def missing(failures: Sequence[str], places: int) -> None:
     if len(failures) == places:
         raise ChallengeFailed("; ".join(failures))
     for failure in failures:
-        _log.warning("http-01 response not changed on every server", reason=failure)
+        _log.warning(
+            "can't update the http-01 response on one of the configured servers; continuing with the others",
+            reason=failure,
+        )
 
 
 Opener = Callable[[Mapping[str, str]], Store]
@@ -87,9 +90,17 @@ class StoreSolver(Solver):
         finally:
             with trio.move_on_after(_CLEAN_UP, shield=True) as scope:
                 for error in await self._failures(traces):
-                    _log.warning("http-01 response not removed", store=self.name, reason=str(error))
+                    _log.warning(
+                        "can't remove an http-01 response after validation; the leftover is harmless",
+                        store=self.name,
+                        reason=str(error),
+                    )
             if scope.cancelled_caught:
-                _log.warning("http-01 responses not removed", store=self.name, reason="timed out")
+                _log.warning(
+                    "can't remove the http-01 responses after validation; the leftovers are harmless",
+                    store=self.name,
+                    reason="timed out",
+                )
 
     async def remove(self, traces: Sequence[Trace]) -> None:
         """Remove what an earlier process left. Tries all before it raises ChallengeFailed."""
@@ -112,7 +123,10 @@ class StoreSolver(Solver):
     def _store_of(self, trace: Trace) -> Store:
         name = trace.get("store", "")
         if trace.get("type") != HTTP01 or name not in self.openers or "token" not in trace:
-            raise ChallengeFailed(f"a stored trace is not from an http-01 store ({trace.get('type', 'no type')})")
+            raise ChallengeFailed(
+                "can't clean up a challenge: the stored cleanup record is not for an http-01 store "
+                f"({trace.get('type', 'no type')})"
+            )
         return self.openers[name](trace)
 
 

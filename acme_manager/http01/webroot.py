@@ -17,7 +17,10 @@ from acme_manager.structure import in_folder
 
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-_NEEDED = f"ACME Manager's user has to write to {WELL_KNOWN} below it, which must be folders, not symbolic links"
+_NEEDED = (
+    f"ACME Manager's user needs write access to {WELL_KNOWN} in the webroot, and these directories must not be "
+    "symbolic links"
+)
 _FILE_MODE, _FOLDER_MODE = 0o644, 0o755  # regardless of our umask: the web server runs as another user
 
 
@@ -32,7 +35,7 @@ class Webroot(Store):
         """Return the store that `place` describes. Raises ChallengeFailed."""
         roots = tuple(map(Path, place.get("roots", "").split("\n")))
         if not all(root.is_absolute() for root in roots):
-            raise ChallengeFailed("a stored trace of a webroot has no absolute path")
+            raise ChallengeFailed("can't clean up an http-01 response: the stored webroot path is not absolute")
         return cls(roots)
 
     @override

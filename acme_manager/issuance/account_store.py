@@ -265,7 +265,7 @@ class AccountStore:
 
         record = await self._change(first)
         if copied:
-            _log.info("account from the folder copied to storage", key=self._key)
+            _log.info("ACME account imported from its directory into storage", key=self._key)
         return record
 
     async def stored(self) -> AccountRecord | None:
@@ -334,7 +334,7 @@ class AccountStore:
                 self._unmarked, self.new_ca_since = not origins, new_ca_since(after, self.origin.directory)
             self._copy(record)
             return record
-        raise StorageUnavailable(f"'{self._key}' keeps being changed by others")
+        raise StorageUnavailable(f"can't save the ACME account '{self._key}': other nodes keep changing it; try again")
 
     async def _read(self) -> tuple[Sequence[AccountRecord], int]:
         found = await self._storage.get(self._key)
@@ -343,7 +343,7 @@ class AccountStore:
         try:
             records = records_from_json(found.value) if found.value else []
         except ValueError as error:
-            raise ValueError(f"'{self._key}' in storage is not an account: {error}") from error
+            raise ValueError(f"'{self._key}' in storage is not a valid ACME account: {error}") from error
         self._says_origins = any(one.origin.directory for one in records)
         self.new_ca_since = new_ca_since(records, self.origin.directory)
         index = index_of(records, self.origin)
@@ -356,7 +356,11 @@ class AccountStore:
         try:
             self._files.save(record)
         except (OSError, ValueError) as error:
-            _log.warning("account not copied to its folder", folder=str(self._files.folder), error=str(error))
+            _log.warning(
+                "can't copy the ACME account to its local directory; the account in storage is still used",
+                folder=str(self._files.folder),
+                error=str(error),
+            )
 
 
 class AccountFiles:
@@ -378,7 +382,10 @@ class AccountFiles:
         except FileNotFoundError:
             return None
         except ValueError as error:
-            raise ValueError(f"{self._key} is not a usable private key: correct or rename it ({error})") from error
+            raise ValueError(
+                f"{self._key} is not a usable private key ({error}): restore the file, or rename it to register a new "
+                "ACME account"
+            ) from error
         return AccountRecord(key=pem, registration=self._load_registration())
 
     def save(self, record: AccountRecord) -> None:
@@ -405,7 +412,9 @@ class AccountFiles:
         except FileNotFoundError:
             return None
         if found is None:
-            _log.warning("account.json can't be read, asking the CA", folder=str(self.folder))
+            _log.warning(
+                "account.json can't be read; looking up the ACME account at the CA by its key", folder=str(self.folder)
+            )
         return found
 
     def _set_aside(self, other: AccountRecord) -> None:
@@ -414,7 +423,8 @@ class AccountFiles:
             if file.exists():
                 file.rename(file.with_name(f"{file.stem}.{name}{file.suffix}"))
         _log.warning(
-            "account in the folder is not the one in storage, which takes precedence; files renamed",
+            "the ACME account in the local directory differs from the account in storage; using storage, and renamed "
+            "the local files",
             folder=str(self.folder),
             renamed=f"*.{name}.*",
         )

@@ -43,8 +43,8 @@ _NOT_ACCEPTED = frozenset({_UNKNOWN, "unauthorized"})
 _WANTS_MORE = frozenset({_UNBOUND, "malformed", "userActionRequired"})  # than there is in a look-up
 _CREATED = 201
 _ANOTHER = (
-    f"to get another account, set the issuer's 'unregister' to true {IN_FILE}, and remove it there once a log says "
-    "'account deactivated'"
+    f"to register a new account, set 'unregister: true' for the issuer {IN_FILE}, wait for 'account deactivated' in "
+    "the server log, then remove the setting"
 )
 _CONTACT_PATIENCE = 10.0  # seconds to change the contact, without which orders work too
 _LOOK_UP_PATIENCE = 5.0  # seconds to ask whether a refusal is about the account
@@ -90,7 +90,7 @@ class Accounts:
         except IssuanceFailed as error:
             raise AccountRefused(f"{error}; {_ANOTHER}", error.problem) from error
         if status != "valid":
-            told = f"the CA says that our account {account.url} is {status}"
+            told = f"the CA reports that the ACME account {account.url} is {status}"
             raise AccountRefused(f"issuer '{self._config.name}': {told}; {_ANOTHER}")
 
     async def _describe(self, account: Account) -> Mapping[str, Any]:
@@ -112,7 +112,7 @@ class Accounts:
                 raise
             return {}
         if found is None:
-            told = f"issuer '{self._config.name}': the CA does not know our account {account.url}"
+            told = f"issuer '{self._config.name}': the CA does not know the ACME account {account.url}"
             raise IssuanceFailed(told, Problem(f"urn:ietf:params:acme:error:{_UNKNOWN}"))
         self._shown = False
         return _body(found)
@@ -173,7 +173,7 @@ class Accounts:
                     raise
                 await self._adopt(next_key)
                 self._account = Account(key, account.url)
-        _log.info("account key changed", issuer=self._config.name, account=account.url)
+        _log.info("ACME account key rotated", issuer=self._config.name, account=account.url)
 
     @contextmanager
     def _naming_the_account(self) -> Iterator[None]:
@@ -181,7 +181,7 @@ class Accounts:
         try:
             yield
         except (OSError, ValueError) as error:
-            raise AccountRefused(f"issuer '{self._config.name}': account: {error}") from error
+            raise AccountRefused(f"issuer '{self._config.name}': ACME account: {error}") from error
         except IssuerRateLimited:
             raise
         except IssuanceFailed as error:
@@ -207,7 +207,11 @@ class Accounts:
         if kept is not None and kept != lost:
             return kept
         if unknown:
-            _log.warning("CA no longer knows our account", issuer=self._config.name, account=lost.url)
+            _log.warning(
+                "the CA no longer knows the ACME account; registering it again",
+                issuer=self._config.name,
+                account=lost.url,
+            )
             return await self._settled(attrs.evolve(record, registration=None))
         settled = await self._settled(record) if record.next_key else lost
         return None if settled == lost else settled
@@ -293,7 +297,9 @@ class Accounts:
         identities = read_identities((await self._client.directory())["meta"].caa_identities)
         if not self._config.contacts and known_ca(identities).needs_contact:
             # Known in advance, because the refusal would use up the binding.
-            raise IssuanceFailed(f"issuer '{self._config.name}': this CA accepts no account without a contact")
+            raise IssuanceFailed(
+                f"issuer '{self._config.name}': this CA requires a contact email address for the account"
+            )
         wanted = messages.NewRegistration(
             terms_of_service_agreed=True, external_account_binding=await self._binding(key), **self._contact_if_any()
         )
@@ -310,7 +316,13 @@ class Accounts:
                 answer = await self._client.post("update account", account.url, wanted.to_json(), account)
         except (IssuanceFailed, IssuerUnavailable, trio.TooSlowError) as error:
             why = str(error) or f"no answer within {_CONTACT_PATIENCE:g} s"
-            _log.error("contact not changed at the CA", issuer=self._config.name, account=account.url, error=why)
+            _log.error(
+                "can't update the ACME account's contact at the CA; orders still work, but check the issuer's "
+                "'contact' setting",
+                issuer=self._config.name,
+                account=account.url,
+                error=why,
+            )
             return None
         return await self._save(account, answer)
 
@@ -323,7 +335,7 @@ class Accounts:
             return bind_external_account(key, await self._client.url_of("newAccount"), config.kid, config.hmac)
         if directory["meta"].external_account_required:
             raise IssuanceFailed(
-                f"issuer '{config.name}': the CA requires an external account binding",
+                f"issuer '{config.name}': the CA requires External Account Binding (EAB)",
                 Problem(f"urn:ietf:params:acme:error:{_UNBOUND}"),
             )
         return None
@@ -368,11 +380,14 @@ def _advice(config: IssuerConfig, problem: Problem | None) -> str:
     """Return which of the issuer's settings to change after a refusal; empty if that is not known."""
     code, detail = (problem.code, problem.detail.lower()) if problem else ("", "")
     if code == _UNBOUND and not config.eab:
-        return "set eab, kid and hmac of the issuer"
+        return "get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' in config.yml"
     if not config.contacts and (code == _UNBOUND or "contact" in detail or "email" in detail):
-        return "set the issuer's contact"  # ZeroSSL complains about the binding if there is no contact
+        return "set the issuer's 'contact' in config.yml"  # ZeroSSL complains about the binding if there is no contact
     if config.eab and code in {_UNBOUND, "unauthorized"}:
-        return "get a new kid and hmac from the CA: most accept each only once, and some only for some days"
+        return (
+            "get new EAB credentials ('kid' and 'hmac') from the CA: most CAs accept them only once, and some only "
+            "for a few days"
+        )
     return ""
 
 
@@ -383,7 +398,7 @@ def _account_of(record: AccountRecord) -> Account | None:
 
 def _existing(record: AccountRecord | None) -> AccountRecord:
     if record is None:
-        raise ValueError("it has meanwhile been removed from storage")
+        raise ValueError("the account was removed from storage during the operation; try again")
     return record
 
 

@@ -87,7 +87,10 @@ class AcmeClient:
         """Return a resource's URL by its name in the directory: `newOrder`."""
         url = await self.find_url(resource)
         if not url:
-            raise IssuanceFailed(f"issuer '{self.issuer}': the CA's directory has no '{resource}'")
+            raise IssuanceFailed(
+                f"issuer '{self.issuer}': the CA does not support this operation: its ACME directory has no "
+                f"'{resource}'"
+            )
         return url
 
     async def find_url(self, resource: str) -> str:
@@ -208,8 +211,8 @@ class AcmeClient:
     def _refused(self, doing: str, answer: CaResponse) -> AcmeManagerError:
         if 300 <= answer.status < 400:
             return VagueRefusal(
-                f"issuer '{self.issuer}': {doing}: the CA redirects to {answer.headers.get('location', 'nowhere')};"
-                " redirects are not followed"
+                f"issuer '{self.issuer}': {doing}: the CA redirects to {answer.headers.get('location', 'nowhere')}; "
+                "redirects are not followed, so check the issuer's ca_dir_url"
             )
         if answer.status in {404, 405}:
             self._known.stale_at = 0.0  # the CA may have moved its resources
@@ -234,7 +237,7 @@ class AcmeClient:
                 if nonce is None and self.rules.apply_to(answer.status):
                     return answer
                 if nonce is None:
-                    raise IssuerUnavailable(f"issuer '{self.issuer}': the CA returned no nonce ({answer.status})")
+                    raise IssuerUnavailable(f"issuer '{self.issuer}': the CA returned no nonce (HTTP {answer.status})")
             body = account.key.sign(url, content, nonce=nonce, kid=account.url)
             answer = await self.transport.send("POST", url, body, accept=accept, payload=payload)
             nonce = answer.headers.get("replay-nonce")
@@ -263,19 +266,21 @@ class AcmeClient:
         url = str(self.transport.directory_url)
         answer = await self.get("directory", url)
         if answer is None:
-            told = f"there is nothing at {url} (404); unless ACME is off there, correct {_ADDRESS}"
+            told = f"no ACME directory at {url} (404); enable ACME at the CA, or correct {_ADDRESS}"
             raise IssuanceFailed(f"issuer '{self.issuer}': {told}")
         try:
             document = dict(self._document("directory", answer))
         except IssuerUnavailable as error:  # a page: of the CA, or of a proxy while the CA is away
-            raise IssuerUnavailable(f"{error}; if that stays so, correct {_ADDRESS} ({url})") from error
+            raise IssuerUnavailable(f"{error}; if this persists, correct {_ADDRESS} ({url})") from error
         if not isinstance(document.get("newOrder"), str):
             raise IssuanceFailed(f"issuer '{self.issuer}': {url} is not an ACME directory; correct {_ADDRESS}")
         try:
             self.transport.know(document)
             return messages.Directory.from_json(document | {"meta": document.get("meta") or {}})
         except (DeserializationError, TypeError, AttributeError) as error:
-            raise IssuerUnavailable(f"issuer '{self.issuer}': its directory can't be read: {error}") from error
+            raise IssuerUnavailable(
+                f"issuer '{self.issuer}': the CA's ACME directory can't be read: {error}"
+            ) from error
 
 
 def will_pass(error: IssuanceFailed) -> IssuerUnavailable:

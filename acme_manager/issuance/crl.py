@@ -37,9 +37,9 @@ async def fetch_crl(
     try:
         target = parse_url(url)
     except httpx.InvalidURL as error:
-        raise IssuerUnavailable(f"{where}: this is not a URL: {error}") from error
+        raise IssuerUnavailable(f"{where}: the CRL address is not a valid URL: {error}") from error
     if target.scheme not in {"http", "https"} or not target.host or target.userinfo:
-        raise IssuerUnavailable(f"{where}: a CRL needs an http address, without a user name")
+        raise IssuerUnavailable(f"{where}: a CRL address must be an http or https URL without a user name")
     request = new_request("GET", target, HEADERS, b"", {"timeout": TIMEOUT.as_dict()})
     async with wire or Connections(tls_context(config, environ), environ, most=1, idle=0) as opened:
         try:
@@ -49,9 +49,13 @@ async def fetch_crl(
         except httpx.HTTPError as error:
             raise unreachable(config.name, "GET", url, error) from error
         except trio.TooSlowError:
-            raise IssuerUnavailable(f"{where}: took more than {_PATIENCE:g} s") from None
+            raise IssuerUnavailable(f"{where}: the CRL download took more than {_PATIENCE:g} s") from None
     if response.status_code != httpx.codes.OK or body is None:
-        told = f"more than {LARGEST} bytes" if body is None else f"status {response.status_code}"
+        told = (
+            f"the CRL has more than {LARGEST} bytes"
+            if body is None
+            else (f"the CRL download failed with HTTP status {response.status_code}")
+        )
         raise IssuerUnavailable(f"{where}: {told}")
     return body
 
@@ -74,12 +78,12 @@ def revoked_in(crl: bytes, key: bytes, serials: Collection[int], now: datetime) 
         found = x509.load_der_x509_crl(crl)
         _check_signature(found, _signed_part(crl), key)
         if found.next_update_utc is not None and found.next_update_utc <= now:
-            raise ValueError(f"it has expired on {found.next_update_utc:%Y-%m-%d %H:%M} UTC")
+            raise ValueError(f"the CRL expired on {found.next_update_utc:%Y-%m-%d %H:%M} UTC")
         return {one.serial_number: _read(one) for one in found if one.serial_number in serials}
     except InvalidSignature:
-        raise ValueError("it was not signed by the issuer of the certificates") from None
+        raise ValueError("the CRL was not signed by the issuer of the certificates") from None
     except (UnsupportedAlgorithm, TypeError) as error:
-        raise ValueError(f"it can't be read: {error}") from error
+        raise ValueError(f"the CRL can't be read: {error}") from error
 
 
 def _read(entry: x509.RevokedCertificate) -> Revocation:

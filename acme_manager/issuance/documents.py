@@ -29,31 +29,34 @@ _DEEPEST = 3
 _MOST = 100
 _LONGEST_TEXT = 2000
 _MAY_BE_THE_LIFETIME = frozenset({"malformed", "unauthorized", "about:blank"})
-_ADVICE = "the order requests a lifetime, which this CA may not allow: leave out 'days', and an agent's 'cert_days'"
-_SILENT = Problem("urn:ietf:params:acme:error:incorrectResponse", "it does not say why")  # ZeroSSL often doesn't
+_ADVICE = (
+    "the order requests a lifetime, which this CA may not allow: remove 'days' from the request ('cert_days' in the "
+    "agent's configuration)"
+)
+_SILENT = Problem("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")  # ZeroSSL often doesn't
 
 # In plain words, as "caa" or "dnssec" alone doesn't help anyone who needs a certificate.
 _MEANINGS = {
-    "accountDoesNotExist": "the CA does not know our account",
+    "accountDoesNotExist": "the CA does not know the issuer's ACME account",
     "alreadyRevoked": "the certificate is already revoked",
     "badCSR": "the CA does not accept the CSR (a weak key, or names that differ from the order's)",
     "badPublicKey": "the CA does not accept the key",
     "badSignatureAlgorithm": "the CA does not accept the account key's signature algorithm",
     "caa": "CAA records in DNS do not allow this CA to issue for the name",
-    "connection": "the CA could not connect to the server behind the name",
-    "dns": "the CA could not look up the name in DNS (a public CA asks only that of the internet)",
+    "connection": "the CA could not connect to the domain's server",
+    "dns": "the CA could not look up the name in DNS (a public CA uses only public DNS)",
     "dnssec": "the DNSSEC validation of the name failed",
-    "externalAccountRequired": "the CA requires an external account binding",
+    "externalAccountRequired": "the CA requires External Account Binding (EAB)",
     "incorrectResponse": "the CA did not receive the challenge response that it expected",
     "invalidContact": "the CA does not accept the issuer's contact",
     "invalidProfile": "the CA does not offer the profile",
     "malformed": "the CA could not understand the request",
     "orderNotReady": "the order is not ready to be finalized",
     "rateLimited": "a rate limit of the CA has been reached",
-    "rejectedIdentifier": "the CA does not issue for the name (one that only your network has needs a CA of your own)",
+    "rejectedIdentifier": "the CA does not issue for the name (internal names need a private CA)",
     "serverInternal": "the CA has an internal error",
-    "tls": "the CA encountered a TLS error at the server behind the name",
-    "unauthorized": "the CA does not permit this",
+    "tls": "the CA encountered a TLS error at the domain's server",
+    "unauthorized": "the CA denied authorization",
     "unsupportedContact": "the CA does not accept this kind of contact",
     "unsupportedIdentifier": "the CA does not issue for this kind of name",
     "userActionRequired": "the CA requires manual action, for example agreeing to new terms",
@@ -218,7 +221,7 @@ def read_orders(body: bytes) -> Sequence[str]:
     if isinstance(found, list):  # step-ca and Caddy
         found = {"orders": found}
     if not isinstance(found, dict):
-        raise UnreadableResponse("it is not a list of orders")
+        raise UnreadableResponse("the response is not a list of orders")
     return _list(found, "orders", str)
 
 

@@ -39,8 +39,11 @@ from acme_manager.structure import together
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 _REVOCATION_HINTS = {
-    "malformed": "it may not know this certificate: it was installed anew, or a former CA issued that (see the log)",
-    "badPublicKey": "once a CA has blocked a key that others have, it revokes all certificates for it itself",
+    "malformed": (
+        "the CA may not know this certificate, because the CA was reinstalled or the issuer used another CA earlier "
+        "(see the server log)"
+    ),
+    "badPublicKey": "a CA that has blocked a compromised key revokes all certificates with that key itself",
 }
 _BAD_REASON = "badRevocationReason"
 
@@ -92,7 +95,7 @@ class AcmeIssuer(PacedIssuer):
         if missing := self._missing(issued.chain):
             self._metrics.incomplete.labels(self.config.name).inc()
             _log.error(
-                "the CA sent a certificate that most clients will refuse",
+                "the CA sent an incomplete certificate or chain, which most clients will reject",
                 issuer=self.config.name,
                 missing=missing,
                 remedy=runbook()["chain"].advice,
@@ -105,7 +108,11 @@ class AcmeIssuer(PacedIssuer):
         if missing is not None and not self._is_root(missing):
             return missing.rfc4514_string()
         with suppress(ValueError):  # what can't be read may be fine
-            return "timestamps of public logs (SCTs)" if describe_chain(split_chain(chain)[0])[0].unlogged else ""
+            return (
+                "Certificate Transparency timestamps (SCTs)"
+                if describe_chain(split_chain(chain)[0])[0].unlogged
+                else ""
+            )
         return ""
 
     @override
@@ -141,7 +148,11 @@ class AcmeIssuer(PacedIssuer):
             try:
                 return await revoke(there, leaf, reason, earlier)
             except AcmeManagerError as error:  # that CA may have closed
-                _log.info("not revoked with an earlier account either", account=earlier.url, error=str(error))
+                _log.info(
+                    "revocation with an earlier ACME account of this issuer also failed",
+                    account=earlier.url,
+                    error=str(error),
+                )
         raise refusal
 
     def _itself(self, leaf: x509.Certificate, private_key: str) -> Account:
@@ -152,7 +163,7 @@ class AcmeIssuer(PacedIssuer):
                 raise ValueError("the private key does not belong to the certificate")
             return Account(AccountKey.of(key))
         except ValueError as error:
-            raise IssuanceFailed(f"issuer '{self.config.name}': not revoked: {error}") from error
+            raise IssuanceFailed(f"issuer '{self.config.name}': the certificate was not revoked: {error}") from error
 
     async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
         """Ask the CA when to renew a certificate. No account is required."""
@@ -199,7 +210,8 @@ class AcmeIssuer(PacedIssuer):
         """
         if self.config.unregister:
             raise IssuanceFailed(
-                f"issuer '{self.config.name}' is disabled: its account is deactivated (unregister: true)"
+                f"issuer '{self.config.name}' is disabled: its account is deactivated; use another issuer, or remove "
+                "'unregister: true' from this issuer in config.yml"
             )
         account, client = await self.accounts.get(), self._client.within(until)
         steps = OrderSteps(config=self.config, client=client, account=account, in_use=self._in_use, clock=self._clock)

@@ -91,7 +91,10 @@ def bind_external_account(key: AccountKey, url: str, kid: str, hmac_key: str) ->
     """
     mac = base64.urlsafe_b64decode(hmac_key + "=" * (-len(hmac_key) % 4))
     if len(mac) < _SMALLEST_HMAC:
-        raise ValueError(f"hmac has {len(mac)} bytes; the key from the CA has at least {_SMALLEST_HMAC}")
+        raise ValueError(
+            f"the issuer's 'hmac' has {len(mac)} bytes, but an EAB key has at least {_SMALLEST_HMAC}; copy the "
+            "complete key from the CA"
+        )
     protected = {"alg": "HS256", "kid": kid, "url": url}
     return json.loads(_flattened(protected, msgspec.json.encode(key.jwk), lambda message: HS256.sign(mac, message)))
 

@@ -18,9 +18,17 @@ class IssuanceMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         counter, by = partial(Counter, registry=registry), ["issuer"]
         # The status is that of HTTP, or `error` without a response.
-        self.requests = counter("acme_manager_issuer_requests", "Requests to a CA", [*by, "status"])
-        self.orders = counter("acme_manager_issuer_orders", "Orders that have ended", [*by, "outcome"])
-        self.in_flight = Gauge("acme_manager_issuer_orders_in_flight", "Orders in progress", by, registry=registry)
+        self.requests = counter(
+            "acme_manager_issuer_requests",
+            "HTTP requests sent to the CA, by issuer and response status",
+            [*by, "status"],
+        )
+        self.orders = counter(
+            "acme_manager_issuer_orders", "Finished certificate orders, by issuer and outcome", [*by, "outcome"]
+        )
+        self.in_flight = Gauge(
+            "acme_manager_issuer_orders_in_flight", "Certificate orders in progress, by issuer", by, registry=registry
+        )
         self.duration = Histogram(
             "acme_manager_issuer_order_duration_seconds",
             "Time from placing an order to receiving its certificate",
@@ -28,7 +36,10 @@ class IssuanceMetrics:
             registry=registry,
             buckets=(0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300),
         )
-        told = "Certificates that a CA sent without that of their issuer, or without timestamps (SCTs)"
+        told = (
+            "Certificates that a CA sent without the intermediate certificate or without Certificate Transparency "
+            "timestamps (SCTs)"
+        )
         self.incomplete = counter("acme_manager_issuer_incomplete_chains", told, by)
 
     @classmethod

@@ -71,7 +71,9 @@ class PacedIssuer(Issuer):
         try:
             return x509.load_pem_x509_certificate(certificate.encode())
         except ValueError as error:
-            raise IssuanceFailed(f"issuer '{self.config.name}': not a certificate: {error}") from error
+            raise IssuanceFailed(
+                f"issuer '{self.config.name}': the data is not a certificate in PEM format: {error}"
+            ) from error
 
     @override
     @contextmanager

@@ -62,7 +62,11 @@ class PkiSigner:
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._lease_fault()
         if asks_for_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
-            _log.warning("the CA has left out clientAuth, which the CSR asks for", issuer=self._config.name)
+            _log.warning(
+                "the certificate was issued without the requested clientAuth usage; for client certificates, use a "
+                "PKI role with client_flag=true",
+                issuer=self._config.name,
+            )
         if len(authorities) > 1 and is_root(authorities[-1]):
             authorities = authorities[:-1]
         return _joined(leaf, *authorities)
@@ -144,7 +148,12 @@ class PkiSigner:
         except CertificateRejected as rejection:
             raise rejection.of_issuer(name) from rejection
         if tolerated:
-            _log.warning("the CA has signed what clients may refuse", issuer=name, reason=tolerated[0])
+            _log.warning(
+                "the CA issued a certificate that clients may reject; it was accepted because it replaces an "
+                "existing certificate",
+                issuer=name,
+                reason=tolerated[0],
+            )
 
     def _check_not_expired(self, ca_expiry: datetime) -> None:
         if ca_expiry <= self._clock.now():
@@ -155,7 +164,8 @@ class PkiSigner:
         role = f"{self._config.engine}/roles/{self._config.role}"
         return self._fault(
             "the role has generate_lease=true, so the engine would revoke its certificates whenever this server's "
-            f"token ends, for example at each restart. Run: vault patch {role} generate_lease=false"
+            f"Vault token expires or is revoked, for example at each restart. Run: vault patch {role} "
+            "generate_lease=false"
         )
 
     def _fault(self, reason: str) -> PrivateCaFault:

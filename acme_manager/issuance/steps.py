@@ -96,7 +96,9 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             order = await self._place_any(request)
             if order.url not in self.in_use:
                 return await self._hopeful(order)
-            _log.info("waiting for an order for the same names", issuer=self.config.name, order=order.url)
+            _log.info(
+                "waiting for another order for the same names to finish", issuer=self.config.name, order=order.url
+            )
             await self.in_use[order.url].wait()
 
     async def _place_any(self, request: OrderRequest) -> CaOrder:
@@ -119,7 +121,11 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 if isinstance(error, IssuanceFailed) and error.problem and error.problem.code not in _PERHAPS_REPLACES:
                     raise
                 # If the refusal has another reason, the CA also refuses the order without `replaces`.
-                _log.info("order placed again without 'replaces'", issuer=self.config.name, reason=str(error))
+                _log.info(
+                    "the CA rejected the order as an ARI replacement; ordering again without 'replaces'",
+                    issuer=self.config.name,
+                    reason=str(error),
+                )
         return await self._new_order(wanted)
 
     async def _replaced(self, request: OrderRequest) -> str:
@@ -129,7 +135,11 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         try:
             return certificate_id(request.replaces)
         except ValueError as error:
-            _log.warning("certificate to be replaced can't be read", issuer=self.config.name, error=str(error))
+            _log.warning(
+                "the previous certificate can't be read; ordering without marking the order as an ARI replacement",
+                issuer=self.config.name,
+                error=str(error),
+            )
             return ""
 
     async def _check_usage(self, csr: bytes) -> None:
@@ -138,15 +148,21 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             return
         known = known_ca(read_identities((await self.client.directory())["meta"].caa_identities)).client_auth
         if known is ClientAuth.REFUSED:
-            told = "the CSR requests clientAuth, but the CA issues no certificates that identify clients"
+            told = (
+                "the CSR requests clientAuth, but the CA issues no client certificates; create the CSR without "
+                "clientAuth, or use a private CA"
+            )
             raise self._failed(told, "badCSR")
         if known is ClientAuth.LEFT_OUT:
-            _log.info("the CA will leave out clientAuth, which the CSR asks for", issuer=self.config.name)
+            _log.info(
+                "the CA will issue the certificate without the clientAuth usage that the CSR requests",
+                issuer=self.config.name,
+            )
 
     async def _check_profile(self, profile: str) -> None:
         offered = (await self.client.directory())["meta"].profiles
         if offered and profile not in offered:
-            told = f"the CA does not offer the profile '{profile}', only {', '.join(sorted(offered))}"
+            told = f"the CA does not offer the profile '{profile}'; choose one of: {', '.join(sorted(offered))}"
             raise self._failed(told, "invalidProfile")
 
     async def find(self, url: str, request: OrderRequest) -> CaOrder | None:
@@ -175,13 +191,18 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             if offer.type == type and offer.url and (offer.token or offer.type == _WITHOUT_TOKEN):
                 return offer
         offered = ", ".join(offer.type for offer in authorization.offers) or "nothing"
-        raise self._failed(f"the CA offers {offered} for {authorization.name}, but {type} is configured")
+        raise self._failed(
+            f"the CA offers {offered} for {authorization.name}, but {type} is configured; choose a challenge type "
+            "that the CA offers"
+        )
 
     def _challenge(self, authorization: Authorization, offer: Offer, request: OrderRequest) -> Challenge:
         try:
             identifier = Identifier(IdentifierType(authorization.type), authorization.name)
         except ValueError:
-            raise self._failed(f"the CA requires validation of an identifier of type '{authorization.type}'") from None
+            raise self._failed(
+                f"the CA requires validation of an identifier of type '{authorization.type}', which is not supported"
+            ) from None
         return Challenge(
             identifier,
             offer.type,
@@ -212,7 +233,9 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             told = f"issuer '{self.config.name}': {in_words(problem, validating=True)}"
             if not self.client.rules.allow(wait):
                 raise IssuanceFailed(told, problem)
-            _log.info("name not validated yet", issuer=self.config.name, reason=told, retry_in=wait)
+            _log.info(
+                "the CA has not validated the name yet; retrying", issuer=self.config.name, reason=told, retry_in=wait
+            )
             await trio.sleep(wait)
 
     async def look(self, order: CaOrder) -> CaOrder:
@@ -272,7 +295,13 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                         return IssuedChain(chain, url)
                 except (ValueError, AcmeManagerError) as error:
                     _log.info("alternate chain not available", issuer=name, url=url, reason=str(error))
-        _log.error("preferred chain not offered", issuer=name, preferred=preferred, offered=offered)
+        _log.error(
+            "the CA does not offer the preferred chain; using the default chain. Correct or remove the issuer's "
+            "preferred_chain",
+            issuer=name,
+            preferred=preferred,
+            offered=offered,
+        )
         return None
 
     async def give_up(self, authorization: str) -> None:
@@ -283,7 +312,7 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         try:
             await self.client.post("deactivate authorization", authorization, {"status": "deactivated"}, self.account)
         except AcmeManagerError as error:
-            _log.debug("authorization not deactivated", issuer=self.config.name, error=str(error))
+            _log.debug("can't deactivate an unused authorization at the CA", issuer=self.config.name, error=str(error))
 
     async def _hopeful(self, order: CaOrder) -> CaOrder:
         """Return an order that can still succeed. Raises the reasons why it can't, which are in its authorizations."""
@@ -349,7 +378,11 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 if self.client.read("lost order", answer, _is_like, wanted):
                     return answer
         except (IssuanceFailed, IssuerUnavailable, UnreadableResponse) as error:
-            _log.info("order may have been placed twice", issuer=self.client.issuer, reason=str(error))
+            _log.info(
+                "can't check whether the CA received an unanswered order; the order may be placed twice",
+                issuer=self.client.issuer,
+                reason=str(error),
+            )
         return None
 
     async def _listed(self, url: str) -> Sequence[str]:
@@ -434,7 +467,9 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 answer.resolve(one) for one in linked("alternate", answer.headers.get_list("link"))
             ]
         except ValueError as error:
-            raise IssuerUnavailable(f"issuer '{self.client.issuer}': the certificate can't be read: {error}") from error
+            raise IssuerUnavailable(
+                f"issuer '{self.client.issuer}': the certificate from the CA can't be read: {error}"
+            ) from error
 
     def _order(self, answer: CaResponse, url: str) -> CaOrder:
         retry_at = trio.current_time() + answer.retry_after if answer.retry_after else 0.0

@@ -210,7 +210,7 @@ class CaTransport:
             said = f"{len(answer.body)} bytes of {answer.headers.get('content-type', 'no type')}"
         kept = {name: answer.headers[name] for name in ("location", "link", "retry-after") if name in answer.headers}
         _log.info(
-            "exchange with the CA",
+            "ACME request and response",
             issuer=self.issuer,
             method=method,
             url=url,
@@ -232,11 +232,11 @@ def unreachable(issuer: str, method: str, url: str, error: httpx.HTTPError) -> C
     found = list(causes(error))
     what = next((text for text in map(str, found) if text), type(error).__name__)
     if isinstance(error, httpx.TimeoutException):
-        what = f"no response in time ({type(error).__name__})"
+        what = f"the request timed out ({type(error).__name__})"
     untrusted = distrust(error)
     if untrusted is not None:
-        own = f"; if your CA or a proxy has made it, name a file with its issuer's certificate in ca_bundle {IN_FILE}"
-        what = f"its TLS certificate is not trusted ({untrusted.verify_message}){remedy_for(untrusted, own)}"
+        own = f"; for a private CA or a TLS proxy, set ca_bundle to a file with its root certificate {IN_FILE}"
+        what = f"the CA's TLS certificate is not trusted ({untrusted.verify_message}){remedy_for(untrusted, own)}"
     return CaUnreachable(
         f"issuer '{issuer}': {method} {url}: {what}",
         stale=isinstance(error, httpx.RemoteProtocolError | httpx.ReadError | httpx.WriteError),

@@ -50,7 +50,10 @@ async def test_what_a_check_forbids_is_allowed_once_its_remedies_are_applied(tmp
         assert ok is True, found
         assert f'CAA 0 issue "ca.test" at {ZONE} allows this CA' in found["caa"][0]["detail"]
         by_name = {one["detail"].partition(":")[0]: one for one in found["dns-01"]}
-        assert f"belongs in zone {ZONE}, which the provider manages" in by_name[f"www.{ZONE}"]["detail"]
+        assert (
+            f"belongs in zone {ZONE}, which the DNS provider hosts (write access was not tested)"
+            in by_name[f"www.{ZONE}"]["detail"]
+        )
         assert "belongs at aliased.auth.test (CNAME), in zone auth.test" in by_name[f"aliased.{ZONE}"]["detail"]
 
         ok, found = await check(client, {"issuer": "ca", "domain": "www.elsewhere.test"})

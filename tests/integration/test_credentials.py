@@ -121,7 +121,7 @@ async def _follows_a_rotated_secret(client: httpx.AsyncClient, bao: OpenBao, key
     """One order in two zones: it fails while the secret of one is wrong, and succeeds once it is right in Vault."""
     failed = await _order(client, "www.a.test", san="www.b.test")
     assert failed.status_code == 500
-    assert f"its TSIG key '{key.name.rstrip('.')}' has a different secret" in failed.json()["detail"]
+    assert f"its key '{key.name.rstrip('.')}' has a different secret" in failed.json()["detail"]
     (attempt,) = await _attempts(client, "www.a.test")
     assert (attempt["outcome"], attempt["error"]) == ("failed", failed.json()["detail"])
 
@@ -146,7 +146,9 @@ async def _follows_a_rotated_secret(client: httpx.AsyncClient, bao: OpenBao, key
 
 async def _is_used_for_its_zones_by_its_owners(client: httpx.AsyncClient, running: Node) -> None:
     outside = await _order(client, "one.b.test", dns_challenge="a")
-    assert "DNS credentials 'a' are for a.test, which _acme-challenge.one.b.test is not part of" in outside.text
+    assert (
+        "DNS credentials 'a' are limited to a.test, which does not include _acme-challenge.one.b.test" in outside.text
+    )
     nowhere = await _order(client, "www.c.test")
     assert "c.test" in nowhere.json()["detail"]
     async with running.client(await running.new_token("bob")) as other:

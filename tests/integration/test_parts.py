@@ -236,7 +236,7 @@ async def test_acme2certifier_issues_with_a_binding_and_a_profile(tmp_path: Path
         async with opened(ca.directory, tmp_path, eab=True, kid="kid-1", hmac=EAB_KEY) as issuer:
             issued = await issue(issuer, make_request("a.example.test", profile="short"), DnsSolver(server))
         assert issued.chain
-        with pytest.raises(AcmeManagerError, match="external account binding"):
+        with pytest.raises(AcmeManagerError, match="External Account Binding"):
             async with opened(ca.directory, tmp_path / "other") as issuer:
                 await issue(issuer, make_request("a.example.test"), DnsSolver(server))
         pid = ca.program.pid

@@ -90,4 +90,6 @@ async def check_looks_ahead(client: httpx.AsyncClient, guarded: dict[str, str]) 
         found = {one["check"]: one for one in answer.json()["findings"]}
         assert found["caa"]["ok"] is None, found
         assert found["issuer"]["ok"] is found["dns-01"]["ok"] is found["operation"]["ok"] is True
-        assert "zone example.test, which the provider manages" in found["dns-01"]["detail"]
+        assert (
+            "zone example.test, which the DNS provider hosts (write access was not tested)" in found["dns-01"]["detail"]
+        )

@@ -101,7 +101,12 @@ class ChallengesAhead:
                 _log.debug("challenge not checked", key=key, error=str(error))
         why = "; ".join(one.detail for one in findings if one.ok is False)
         if why and self._told.get(key) != why:
-            _log.warning("the CA asked for no challenge the last time, and the next one will fail", key=key, reason=why)
+            _log.warning(
+                "the next domain validation of this certificate will fail; the last order only succeeded because the "
+                "CA reused an earlier validation",
+                key=key,
+                reason=why,
+            )
         return why
 
 
@@ -183,44 +188,78 @@ class Preflight:
         if not found:
             return []
         detail = f"another owner has a certificate for {listed(dict.fromkeys(one.name for one in found))}"
-        remedy = "agree with it first: administrators see who it is, and it is told once you have requested this"
+        remedy = (
+            "ask an administrator who the other owner is, and coordinate with them first: they are notified when you "
+            "submit this request"
+        )
         return [Finding(check="names", ok=None, detail=detail, remedy=remedy)]
 
     async def _look_at_budget(self, question: Question, present: Certificate | None) -> Sequence[Finding]:
         issuer = question.params.issuer
         if issuer not in self.base.context.settings.issuers:
-            return [Finding(check="budget", ok=None, detail="there is no such issuer")]
+            return [
+                Finding(
+                    check="budget", ok=None, detail="rate limits were not checked, because the issuer does not exist"
+                )
+            ]
         wanted = self.base.state.order_for(issuer, question.names, present, self.base.clock.now())
         self.limits.rate_limits.check(question.caller, question.wanted)
         seconds, limit = self.limits.budgets.wait(issuer, wanted)
         if not seconds:
-            return [Finding(check="budget", ok=True, detail="within the CA's rate limits, as far as they are known")]
+            return [Finding(check="budget", ok=True, detail="the request is within the CA's known rate limits")]
         remedy = f"wait until {self.limits.budgets.end_of(seconds)}, or use another issuer"
         return [Finding(check="budget", ok=False, detail=f"the rate limit has been reached: {limit}", remedy=remedy)]
 
     async def _look_at_certificate(self, question: Question, present: Certificate | None) -> Sequence[Finding]:
         self.base.state.require_loaded()
         if present is None:
-            return [Finding(check="certificate", ok=True, detail="this is a new certificate: request it with POST")]
+            return [
+                Finding(
+                    check="certificate",
+                    ok=True,
+                    detail="this is a new certificate: request it with POST /api/v1/certificate",
+                )
+            ]
         if not question.caller.read_access.covers(present):
             return [Finding(check="certificate", ok=False, detail=CertificateExists.HIDDEN)]
         detail = f"'{question.wanted.id.key}' already exists: this is an update"
-        update = Finding(check="certificate", ok=True, detail=detail, remedy="edit it (PUT); POST returns 409")
+        update = Finding(
+            check="certificate",
+            ok=True,
+            detail=detail,
+            remedy="update the certificate with PUT /api/v1/certificate; POST returns 409",
+        )
         tokens = [one.read_access for _, one in self.base.state.tokens.items() if Scope.READ in one.scope]
         readers = [one for one in tokens if one.covers(present)]
         if not (left_out := sum(not one.covers(question.wanted) for one in readers)):
             return [update]
-        detail = f"tokens that read it now, but do not cover all its new names: {left_out} of {len(readers)}"
-        remedy = "first have an administrator replace them by tokens for all names, or their hosts keep the old one"
+        detail = (
+            f"{left_out} of the {len(readers)} tokens that can read this certificate are not allowed all of its new "
+            "names"
+        )
+        remedy = (
+            "first ask an administrator for tokens that allow all names; otherwise hosts that use these tokens keep "
+            "the old certificate"
+        )
         return [update, Finding(check="certificate", ok=None, detail=detail, remedy=remedy)]
 
     async def _look_at_operation(self, question: Question) -> Sequence[Finding]:
         if not self.base.ring.leads():
-            detail = f"only the leader ({self.base.ring.leader() or 'currently none'}) knows what is in progress"
+            detail = (
+                "operations in progress were not checked: only the cluster leader "
+                f"({self.base.ring.leader() or 'currently none'}) tracks them"
+            )
             return [Finding(check="operation", ok=None, detail=detail)]
         if self.base.jobs.busy(question.wanted.id.key):
             detail = "another operation on the same certificate is in progress"
-            return [Finding(check="operation", ok=False, detail=detail, remedy="wait for it to finish")]
+            return [
+                Finding(
+                    check="operation",
+                    ok=False,
+                    detail=detail,
+                    remedy="wait for that operation to finish, then try again",
+                )
+            ]
         return [Finding(check="operation", ok=True, detail="no other operation on this certificate is in progress")]
 
 
@@ -231,19 +270,27 @@ async def _bounded(node: str, look: Look) -> Sequence[Finding]:
         with trio.fail_after(PATIENCE):
             return await function()
     except trio.TooSlowError:
-        return [Finding(check=check, ok=None, detail=f"the check did not finish within {PATIENCE:g} s")]
+        return [Finding(check=check, ok=None, detail=f"the check did not finish within {PATIENCE:g} s; run it again")]
     except (Rejected, RateLimited) as error:
         return [Finding(check=check, ok=False, detail=str(error))]
     except AcmeManagerError as error:
         return [Finding(check=check, ok=None, detail=str(error))]
     except Exception:  # noqa: BLE001 a bug in one check must not hide what the others find
-        _log.exception("check failed unexpectedly", check=check)
-        return [Finding(check=check, ok=None, detail=f"the check itself failed: the log of {node} says why")]
+        _log.exception("preflight check failed unexpectedly", check=check)
+        return [
+            Finding(
+                check=check,
+                ok=None,
+                detail=f"the check failed with an internal error; see the server log on node {node}",
+            )
+        ]
 
 
 _AT_ONCE = 16
 _MOST_NAMES = 100
-_REMEDY = "have it answer, or take it out of the zone's NS records, also in its parent: CAs ask it as well"
+_REMEDY = (
+    "repair this name server, or remove it from the NS records of the zone and its parent zone: CAs query all of them"
+)
 
 
 async def look_at_servers(question: Question, lookup: Lookup) -> Sequence[Finding]:

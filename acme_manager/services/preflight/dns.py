@@ -52,7 +52,7 @@ async def judge_caa(
         return CaaVerdict(
             allowed=None,
             why=str(records),
-            remedy="a CA does not issue either until it gets an answer",
+            remedy="fix the CAA lookup at the domain's name servers: a CA does not issue while CAA queries fail",
         )
 
     return {name: verdict(name) for name in names}
@@ -116,8 +116,14 @@ def _record(data: object) -> CaaRecord:
 
 _REMEDIES = {
     True: "",
-    False: "have the web server there pass /.well-known/acme-challenge/ on to this server (http-01 in the manual)",
-    None: "try it from outside: http://NAME/.well-known/acme-challenge/x has to answer \"challenge id 'x' not found\"",
+    False: (
+        "configure the web server at that address to proxy /.well-known/acme-challenge/ to ACME Manager "
+        "(see HTTP-01 in the manual)"
+    ),
+    None: (
+        "test from outside your network: http://NAME/.well-known/acme-challenge/x must answer \"challenge id 'x' not "
+        'found"'
+    ),
 }
 _PRIVATE = tuple(
     ip_network(one)
@@ -152,23 +158,27 @@ async def look_at_addresses(
         name = identifier.value
         if identifier.type is IdentifierType.IP:
             if _is_private(name) and await _is_public(issuer):
-                told = "a private address, which no public CA certifies"
-                return name, Finding(check=method, ok=False, detail=told, remedy="use a CA of your own for it")
-            return name, await seen(name, [name], f"the CA connects to it on port {port}")
+                told = "public CAs do not issue certificates for private IP addresses"
+                return name, Finding(
+                    check=method, ok=False, detail=told, remedy="choose an issuer that is a private CA"
+                )
+            return name, await seen(name, [name], f"the CA connects to this address on port {port}")
         try:
             found = [list(map(str, (end := await lookup.records(name, kind)).data)) for kind in (AAAA, A)]
         except DnsFailed as error:
             return name, Finding(check=method, ok=None, detail=str(error))
         if not any(found):
-            told = "it has neither an A nor an AAAA record, so the CA can't connect to it"
-            remedy = f"add an A or AAAA record for {end.name} with the address of the server that answers its challenge"
+            told = "the name has neither an A nor an AAAA record, so the CA can't connect to it"
+            remedy = f"add an A or AAAA record for {end.name} with the address of the server that answers the challenge"
             return name, Finding(check=method, ok=False, detail=told, remedy=remedy)
         addresses = list(chain(*found))
         if all(map(_is_private, addresses)) and await _is_public(issuer):
-            told = f"it has only private addresses here ({', '.join(addresses)}), which a public CA can't reach"
-            remedy = "use a dns_challenge, unless the internet sees another address"
+            told = (
+                f"the name resolves only to private addresses ({', '.join(addresses)}), which a public CA can't reach"
+            )
+            remedy = "use a DNS-01 challenge (dns_challenge), unless the name has a public address in public DNS"
             return name, Finding(check=method, ok=None, detail=told, remedy=remedy)
-        first = "; it prefers IPv6, so that has to lead to the right server, too" if all(found) else ""
+        first = " (the CA prefers IPv6, so the IPv6 address must reach the same server)" if all(found) else ""
         told = f"the CA connects to {', '.join(addresses)} on port {port}{first}"
         return name, await seen(name, addresses, told)
 
@@ -196,7 +206,8 @@ def _is_private(address: str) -> bool:
 _AT_ONCE = 16
 _MOST_NAMES = 100  # looked up in DNS; no public CA accepts more
 _SIGN = (
-    "sign the zone again, or correct the DS record in its parent: CAs validate DNSSEC, and do not issue for such names"
+    "re-sign the zone, or correct the DS record in the parent zone: CAs do not issue for names that fail DNSSEC "
+    "validation"
 )
 _HTTP01, _TLS_ALPN = "http-01", "tls-alpn-01"
 
@@ -218,7 +229,7 @@ async def look_at_challenge(
     chosen, responder = issuers.choice(wanted)
     method = _method(chosen, responder)
     if method == NO_PROOF:
-        return [Finding(check="challenge", ok=True, detail="this CA asks for no proof of the names")]
+        return [Finding(check="challenge", ok=True, detail="this CA requires no domain validation")]
     found = complaints("challenge", issuers.solver_for, wanted)
     if not found:
         detail = f"{method} with '{split_method(chosen)[1] or responder or chosen}'"
@@ -229,7 +240,9 @@ async def look_at_challenge(
     if not chosen:
         # Other web servers only answer for a real token.
         ours = leads_here if method == _HTTP01 and responder in OWN else None
-        return [*found, *await look_at_addresses(dns.lookup, names, method, issuer, ours)]
+        # A wildcard requires dns-01, which is already reported. No address record can change that.
+        hosts = [name for name in names if not name.wildcard]
+        return [*found, *await look_at_addresses(dns.lookup, hosts, method, issuer, ours)]
     if method == PERSIST_TYPE:
         return found  # look_at_persist checks the rest
     named = [one for one in names if one.type is IdentifierType.DNS]
@@ -286,6 +299,12 @@ async def look_at_persist(
         return []
     facts = await issuer.facts()
     if not facts.caa_identities:
-        return [Finding(check=PERSIST_TYPE, ok=None, detail="the CA specifies the record only once an order is placed")]
+        return [
+            Finding(
+                check=PERSIST_TYPE,
+                ok=None,
+                detail="the required TXT record is not known yet: this CA specifies it only after an order is placed",
+            )
+        ]
     names = [one for one in question.names[:_MOST_NAMES] if one.type is IdentifierType.DNS]
     return await look_at_grants(dns.lookup, names, facts, clock.now())

@@ -93,7 +93,10 @@ def look_at_spelling(question: Question, known: Collection[str]) -> list[Finding
     found = []
     for zone in [one for one in new if one not in zones][:_MOST_NEW]:
         if near := mistyped(zone, zones):
-            detail = f"{new[zone]} is in a new domain: did you mean {new[zone].removesuffix(zone)}{near}?"
+            detail = (
+                f"you have no certificates in the domain of {new[zone]} yet: did you mean "
+                f"{new[zone].removesuffix(zone)}{near}?"
+            )
             found.append(Finding(check="names", ok=None, detail=detail))
     return found
 
@@ -102,7 +105,7 @@ def look_at_fields(question: Question) -> list[Finding]:
     """Check the fields that no other check covers."""
     found = complaints("request", check_name, question.params.name)
     found += complaints("request", check_labels, question.params.labels)
-    return found or [Finding(check="request", ok=True, detail="the other fields are valid")]
+    return found or [Finding(check="request", ok=True, detail="the certificate's name and labels are valid")]
 
 
 def look_at_key(question: Question, common: Common, revoked: RevokedSerials) -> list[Finding]:
@@ -111,7 +114,7 @@ def look_at_key(question: Question, common: Common, revoked: RevokedSerials) -> 
     if params.csr and (question.wrong or not question.names):
         return [Finding(check="key", ok=None, detail="the CSR can't be checked until all names are valid")]
     csr = "the CSR's key is strong enough, and the CSR is for exactly these names"
-    usable = Finding(check="key", ok=True, detail=csr if params.csr else "the server creates the key")
+    usable = Finding(check="key", ok=True, detail=csr if params.csr else "the server generates the private key")
     found = complaints("key", check_key, params, question.names, common)
     return found or complaints("key", revoked.check_key, params.csr) or [usable]
 
@@ -123,7 +126,9 @@ def look_at_allowed(question: Question, authorization: Authorization) -> list[Fi
     found = complaints("allowed", check_token_restrictions, caller, issuer, ())
     found += complaints("allowed", check_token_restrictions, attrs.evolve(caller, issuers=()), issuer, question.names)
     if found:
-        return [replace(finding, remedy="ask an administrator to allow it") for finding in found]
+        return [
+            replace(finding, remedy="ask an administrator for a token that allows this request") for finding in found
+        ]
     if question.names:
         found = complaints("allowed", authorization.check, caller, question.wanted)
     return found or [Finding(check="allowed", ok=True, detail="you may request these names from this issuer")]
@@ -136,7 +141,7 @@ def complaints(check: str, function: Callable[..., object], *args: object) -> li
     except InvalidRequest as error:
         return [Finding(check=check, ok=False, detail=one.message) for one in error.complaints]
     except ApprovalRequired as error:
-        remedy = "submit the request to ask for approval, unless the page Approvals already lists it"
+        remedy = "submit the request to ask for approval, unless the Approvals page already lists it"
         return [Finding(check="approval", ok=False, detail=str(error), remedy=remedy)]
     except (Rejected, Denied) as error:
         return [Finding(check=check, ok=False, detail=str(error))]
@@ -175,7 +180,7 @@ class AskedIssuer:
         """Return what the CA says about itself, for checks that need it. Raises Unavailable."""
         outcome = await self.ask()
         if isinstance(outcome, AcmeManagerError):
-            raise Unavailable("this check needs the issuer, which is unavailable")
+            raise Unavailable("not checked, because the issuer is unavailable")
         return outcome
 
 
@@ -186,25 +191,33 @@ async def look_at_issuer(issuer: AskedIssuer) -> list[Finding]:
         remedy = entry_of(PRIVATE_CA).for_everybody if isinstance(outcome, PrivateCaFault) else ""
         return [Finding(check="issuer", ok=False, detail=str(outcome), remedy=remedy)]
     if not outcome.account:
-        remedy = f"use another issuer, or have 'unregister: true' removed from this one {IN_FILE}"
-        return [Finding(check="issuer", ok=False, detail="our account at this CA is deactivated", remedy=remedy)]
-    return [Finding(check="issuer", ok=True, detail=f"the CA is available; our account there is {outcome.account}")]
+        remedy = f"use another issuer, or ask an administrator to remove 'unregister: true' from this issuer {IN_FILE}"
+        return [Finding(check="issuer", ok=False, detail="this issuer's ACME account is deactivated", remedy=remedy)]
+    return [Finding(check="issuer", ok=True, detail=f"the CA is available; the issuer's account is {outcome.account}")]
 
 
 async def look_at_profile(question: Question, issuer: AskedIssuer) -> list[Finding]:
     """Check that the CA offers the profile, and that the profile allows these names and this many of them."""
     facts, profile = await issuer.facts(), question.params.profile
     if profile and profile not in facts.profiles:
-        remedy = f"choose one of: {', '.join(facts.profiles)}" if facts.profiles else "leave it out: the CA has none"
-        return [Finding(check="profile", ok=False, detail=f"the CA does not offer '{profile}'", remedy=remedy)]
+        remedy = (
+            f"choose one of: {', '.join(facts.profiles)}"
+            if facts.profiles
+            else ("leave 'profile' empty: this CA has no profiles")
+        )
+        return [
+            Finding(check="profile", ok=False, detail=f"the CA does not offer the profile '{profile}'", remedy=remedy)
+        ]
     limits = known_ca(facts.caa_identities).profiles.get(profile)
     if limits is None:
-        offered = f"the CA offers '{profile}'" if profile else "the CA's default profile"
-        return [Finding(check="profile", ok=True, detail=f"{offered}; its limits are not known")]
+        offered = f"the CA offers the profile '{profile}'" if profile else "the CA's default profile is used"
+        return [Finding(check="profile", ok=True, detail=f"{offered}; the profile's limits are not known")]
     found = []
     if len(question.names) > limits.names:
-        detail = f"{len(question.names)} names exceed the {limits.names} that the profile allows"
-        found.append(Finding(check="profile", ok=False, detail=detail, remedy="spread them over several certificates"))
+        detail = f"the request has {len(question.names)} names, but the profile allows only {limits.names}"
+        found.append(
+            Finding(check="profile", ok=False, detail=detail, remedy="split the names across several certificates")
+        )
     addresses = [one for one in question.names if one.type is IdentifierType.IP]
     if addresses and not limits.addresses:
         detail = f"the profile does not allow IP addresses: {listed(addresses)}"
@@ -230,13 +243,25 @@ async def look_at_csr(question: Question, issuer: AskedIssuer) -> list[Finding]:
         found.append(Finding(check="key", ok=False, detail=detail, remedy=remedy))
     if csr.has_address_as_common_name and not known.address_as_common_name:
         detail = "the CA accepts no IP address as the common name of a CSR"
-        found.append(Finding(check="key", ok=False, detail=detail, remedy="have it only in subjectAltName, as IP:…"))
+        found.append(
+            Finding(
+                check="key",
+                ok=False,
+                detail=detail,
+                remedy="create a new CSR that has the IP address only in subjectAltName (IP:…)",
+            )
+        )
     if known.client_auth is not ClientAuth.UNKNOWN and asks_for_client_auth(csr.der):
         refused = known.client_auth is ClientAuth.REFUSED
-        detail = "refuses the CSR, which asks" if refused else "ignores that the CSR asks"
-        remedy = "create the CSR without it; certificates that identify clients come from a private CA"
+        detail = "rejects CSRs that request" if refused else "ignores the CSR's request for"
+        remedy = "create the CSR without clientAuth, or request client certificates from a private CA"
         found.append(
-            Finding(check="key", ok=False if refused else None, detail=f"the CA {detail} for clientAuth", remedy=remedy)
+            Finding(
+                check="key",
+                ok=False if refused else None,
+                detail=f"the CA {detail} the extended key usage clientAuth",
+                remedy=remedy,
+            )
         )
     return found
 
@@ -249,9 +274,18 @@ async def look_at_lifetime(question: Question, issuer: AskedIssuer, settings: Se
     if found or not days:
         return found or [Finding(check="lifetime", ok=True, detail="the CA chooses the lifetime")]
     if known_ca((await issuer.facts()).caa_identities).takes_lifetime is False:
-        remedy = "leave out 'days', and an agent's 'cert_days': at this CA, the profile determines the lifetime"
-        return [Finding(check="lifetime", ok=False, detail="the CA refuses orders that set a lifetime", remedy=remedy)]
+        remedy = (
+            "remove 'days' from the request ('cert_days' in the agent's configuration): at this CA, the profile "
+            "determines the lifetime"
+        )
+        return [Finding(check="lifetime", ok=False, detail="the CA rejects orders that set a lifetime", remedy=remedy)]
     if days < requested:
         detail = f"the lifetime will be shortened to the issuer's maximum of {days} days"
         return [Finding(check="lifetime", ok=None, detail=detail, remedy=f"set 'days' to {days} or less")]
-    return [Finding(check="lifetime", ok=None, detail=f"whether the CA grants {days} days is only known once ordered")]
+    return [
+        Finding(
+            check="lifetime",
+            ok=None,
+            detail=f"a lifetime of {days} days will be requested; the CA may grant a different lifetime",
+        )
+    ]

@@ -95,7 +95,7 @@ async def test_what_certbot_has_is_served_and_can_be_renewed_as_a_trial(tmp_path
         refused = await agent.run("renew", NAME)
         told = f"{refused.stdout.decode()}{refused.stderr.decode()}"
         assert refused.returncode == INVALID, told
-        assert f"{ADDRESS} leads to another one, which answers with status 404" in told
+        assert f"{ADDRESS} reaches a different server, which answers with status 404" in told
         assert shown(NAME) == before
         async with server.client() as api:
             assert (await api.get("/api/v1/certificate/metadata")).json() == []

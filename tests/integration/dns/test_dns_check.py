@@ -55,7 +55,7 @@ async def test_no_server_is_asked_about_the_record_of_a_zone_with_a_wait(bind_se
     zones = {"example.test": DnsZone(name="example.test", wait=0.1)}
     config = attrs.evolve(config, dns=attrs.evolve(config.dns, zones=zones))
     await check_provider(config, Flags(), "rfc2136:www.example.test", said.append)
-    assert [line.partition(" s  ")[2] for line in said[2:]] == ["no server is queried, as configured", "removed"]
+    assert [line.partition(" s  ")[2] for line in said[2:]] == ["propagation is not checked, as configured", "removed"]
 
 
 async def test_the_lines_of_the_manual_for_a_name_server_of_ones_own_work(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ async def test_it_says_that_a_domain_does_not_exist(bind_server: DnsServer) -> N
     said: list[str] = []
     with pytest.raises(DnsFailed):
         await check_provider(configured(bind_server), Flags(), "rfc2136:www.exmaple.tset", said.append)
-    assert said[0].endswith("_acme-challenge.www.exmaple.tset, but no such domain is in DNS")
+    assert said[0].endswith("_acme-challenge.www.exmaple.tset, but the domain does not exist in DNS")
 
 
 async def test_it_fails_as_an_order_would(bind_server: DnsServer) -> None:

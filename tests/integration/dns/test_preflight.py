@@ -39,16 +39,20 @@ async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **vari
 async def test_where_records_go_is_shown_and_nothing_is_written_there(server: DnsServer) -> None:
     found = await look(server, "example.test", "*.example.test", "one.example.test", "a.child.example.test")
     assert [(one.ok, one.detail) for one in found] == [
-        (True, "example.test: its _acme-challenge record belongs in zone example.test, which the provider manages"),
         (
             True,
-            "one.example.test: its _acme-challenge record belongs at one.auth.test (CNAME), in zone auth.test, which"
-            " the provider manages",
+            "example.test: the _acme-challenge record belongs in zone example.test, which the DNS provider hosts"
+            " (write access was not tested)",
         ),
         (
             True,
-            "a.child.example.test: its _acme-challenge record belongs in zone child.example.test, which the provider"
-            " manages",
+            "one.example.test: the _acme-challenge record belongs at one.auth.test (CNAME), in zone auth.test, which"
+            " the DNS provider hosts (write access was not tested)",
+        ),
+        (
+            True,
+            "a.child.example.test: the _acme-challenge record belongs in zone child.example.test, which the DNS"
+            " provider hosts (write access was not tested)",
         ),
     ]
     assert await server.txt("_acme-challenge.example.test") == set()
@@ -58,7 +62,7 @@ async def test_a_key_that_the_server_does_not_accept_is_found_without_writing(se
     (wrong,) = await look(server, "www.example.test", RFC2136_TSIG_SECRET=TsigKey().secret)
     assert wrong.ok is False
     assert "has a different secret or algorithm" in wrong.detail
-    assert wrong.remedy == "have the operator correct that, or choose another dns_challenge"
+    assert wrong.remedy == "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
     (unknown,) = await look(server, "www.example.test", RFC2136_TSIG_KEY="other.")
     assert unknown.ok is False
     assert "does not know the TSIG key 'other'" in unknown.detail
@@ -99,6 +103,6 @@ async def test_http_01_shows_addresses_through_aliases(bind_server: DnsServer) -
 async def test_a_challenge_that_would_hide_an_address_from_a_wildcard_is_told(server: DnsServer) -> None:
     found = await look(server, "shop.apps.example.test", "own.apps.example.test", "*.apps.example.test")
     (warning,) = [one for one in found if one.ok is None]
-    assert warning.detail.startswith("shop.apps.example.test: it has its address from a wildcard record")
+    assert warning.detail.startswith("shop.apps.example.test: the name gets its address from a wildcard DNS record")
     await server.add("example.test", "_acme-challenge.shop.apps.example.test", "TXT", '"v"')
     assert not (await Lookup(config(server)).records("shop.apps.example.test", A)).data

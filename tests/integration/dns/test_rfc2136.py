@@ -88,7 +88,7 @@ async def test_an_update_without_a_key_is_refused_with_the_variables_to_set(serv
 async def test_a_zone_that_the_key_may_not_change_says_so(bind_server: DnsServer) -> None:
     with pytest.raises(
         DnsFailed,
-        match=r"in zone locked\.test \(REFUSED\): its policy does not allow that for the TSIG key 'acme', the zone",
+        match=r"in zone locked\.test \(REFUSED\)\. Allow the TSIG key 'acme' .* add the missing CNAME record",
     ):
         await rfc2136(environ(bind_server)).put_txt("_acme-challenge.locked.test", "value")
 

@@ -289,7 +289,7 @@ async def test_a_secondary_that_says_nothing_is_not_waited_for_but_named_in_the_
         with capture_logs() as logs:
             async with dns01.presented(traces):
                 assert await shown(bind_server, traces)
-    ((told,),) = (one["servers"] for one in logs if one["event"].startswith("the CA is asked although"))
+    ((told,),) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
     assert re.fullmatch(rf"ns2\.lag\.test \(127\.0\.0\.2:{bind_server.port}\) {words}", told)
 
 
@@ -345,8 +345,8 @@ async def test_a_cache_that_remembers_that_the_record_was_missing_does_not_end_t
         with capture_logs() as logs:
             async with dns01.presented(traces):
                 assert await shown(bind_server, traces)
-    (told,) = (one["servers"] for one in logs if one["event"].startswith("the CA is asked although"))
-    assert ("which it may only remember" if resolvers_only else "a cache answers in its place") in told[0]
+    (told,) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
+    assert ("possibly from its cache" if resolvers_only else "a cache answers in its place") in told[0]
 
 
 async def test_two_orders_for_one_record_do_not_take_it_from_each_other(server: DnsServer) -> None:

@@ -91,10 +91,18 @@ async def test_a_look_ahead_has_a_finding_for_each_provider(site: Site) -> None:
     wish = CertificateParams(domain="www.both.test", issuer="ca", dns_challenge=AUTO)
     question = Question.read(CALLER, wish)
     _, *found = await look_at_challenge(question.wanted, question.names, issuers, dns)
-    place = "its _acme-challenge record belongs in zone both.test"
+    place = "the _acme-challenge record belongs in zone both.test"
     assert [(one.ok, one.detail) for one in found] == [
-        (True, f"www.both.test: with 'ours', {place}, which the provider manages"),
-        (None, f"www.both.test: with 'theirs', {place}; whether the provider can write it is only known once it does"),
+        (
+            True,
+            f"www.both.test: with the DNS credentials 'ours', {place}, which the DNS provider hosts"
+            " (write access was not tested)",
+        ),
+        (
+            None,
+            f"www.both.test: with the DNS credentials 'theirs', {place}; the DNS provider's write access is not"
+            " tested until the order is placed",
+        ),
     ]
 
 

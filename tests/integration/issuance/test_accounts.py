@@ -163,9 +163,9 @@ async def test_the_right_binding_is_accepted(tmp_path: Path, hmac: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({}, "set eab, kid and hmac"),
-        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "does not permit"),
-        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "does not permit"),
+        ({}, "set the issuer's 'eab', 'kid' and 'hmac'"),
+        ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "denied authorization"),
+        ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "denied authorization"),
         ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "hmac has 3 bytes"),
     ],
 )
@@ -244,7 +244,7 @@ async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
                 await issue(issuer, make_request("www.example.org"), DnsSolver(world))
         await storage.put(ACCOUNT, account, expected=0)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
-            with pytest.raises(AccountRefused, match=r"to get another account.* log says 'account deactivated'"):
+            with pytest.raises(AccountRefused, match=r"to register a new account.* wait for 'account deactivated'"):
                 await issuer.check()
         # A node that was away when the account was given up, and still has its copy.
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, unregister=True) as issuer:
@@ -291,6 +291,6 @@ async def test_a_certificate_of_the_ca_before_is_revoked_there_as_long_as_that_a
             assert await issuer.revoke(old[0].chain, 1)
             assert await before.status(int(describe(old[0].chain).serial, 16)) == "Revoked"
             before.program.kill()
-            with pytest.raises(IssuanceFailed, match="a former CA issued that"):
+            with pytest.raises(IssuanceFailed, match="used another CA earlier"):
                 await issuer.revoke(old[1].chain, 1)
             assert await issuer.revoke(new.chain, 1)

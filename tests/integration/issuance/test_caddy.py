@@ -28,9 +28,9 @@ async def test_an_address_is_issued_for_renewed_and_revoked(tmp_path: Path) -> N
         await issuer.check()
         issued = [await issue(issuer, make_request(ADDRESS), HttpSolver(world)) for _ in range(2)]
         await issuer.revoke(issued[0].chain)
-        with pytest.raises(IssuanceFailed, match=r"it may not know this certificate: .* a former CA issued that"):
+        with pytest.raises(IssuanceFailed, match=r"may not know this certificate, .* used another CA earlier"):
             await issuer.revoke(make_foreign_leaf())
-        with pytest.raises(IssuanceFailed, match="leave out 'days'"):
+        with pytest.raises(IssuanceFailed, match="remove 'days'"):
             await issue(issuer, make_request(ADDRESS, days=4000), HttpSolver(world))
     leaf = describe(issued[1].chain)
     assert [str(one) for one in leaf.names] == [ADDRESS]

@@ -62,7 +62,7 @@ async def test_a_binding_is_needed_where_it_is_required(tmp_path: Path) -> None:
         openbao(tmp_path, pki_acme=True, dns_resolver=world.dns, eab_policy="always-required") as bao,
     ):
         async with opened(bao.directory, tmp_path) as issuer:
-            with pytest.raises(IssuanceFailed, match="set eab, kid and hmac"):
+            with pytest.raises(IssuanceFailed, match="set the issuer's 'eab', 'kid' and 'hmac'"):
                 await issuer.check()
         binding = await bao.new_eab()
         async with opened(bao.directory, tmp_path, eab=True, kid=binding.kid, hmac=binding.hmac) as issuer:

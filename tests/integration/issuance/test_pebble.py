@@ -197,7 +197,9 @@ async def test_the_preferred_chain_is_chosen_among_the_alternates(tmp_path: Path
             with capture_logs() as logs:
                 issued = await issue(issuer, make_request("www.example.org"), DnsSolver(world))
             assert root_name(issued.chain) == names[0]
-            assert [line["offered"] for line in logs if line["event"] == "preferred chain not offered"] == [names]
+            assert [line["offered"] for line in logs if "does not offer the preferred chain" in line["event"]] == [
+                names
+            ]
     assert len(set(names)) == 3
 
 

@@ -124,7 +124,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
                 )
                 asked = {"issuer": "servers", "domain": name, "csr": b64encode(csr.public_bytes(Encoding.PEM)).decode()}
                 unstored = (await client.post("/api/v1/certificate", json=asked)).raise_for_status().json()
-                assert "left out clientAuth" in running.program.log()
+                assert "without the requested clientAuth" in running.program.log()
             with case("the CRL of a root whose key is elsewhere"):
                 (tmp_path / "root.crl").write_text(crl := revoked_by(*new_root(), SystemClock().now()))
                 done = await completed(("storage", "ca-signed", f"{tmp_path}/root.crl"), folder=running.folder, env={})

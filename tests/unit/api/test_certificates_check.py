@@ -45,7 +45,7 @@ async def test_a_no_is_answered_with_200_too() -> None:
         ok, found = await findings(api, {**WISH, "domain": "-.example.com", "profile": "none-such"})
         assert not ok
         assert only(found, "names")["ok"] is False
-        assert only(found, "profile")["remedy"] == "leave it out: the CA has none"
+        assert only(found, "profile")["remedy"] == "leave 'profile' empty: this CA has no profiles"
 
 
 async def test_a_field_that_will_be_ignored_is_told() -> None:

@@ -64,3 +64,17 @@ def test_texts_in_a_document_are_masked_at_any_depth() -> None:
 def test_a_value_that_is_no_text_in_utf_8_is_masked() -> None:
     value = b"caf\xe9-secret".decode(errors="surrogateescape")
     assert Mask({"TOKEN": value}).text(f"it is {value}") == "it is ****"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [
+        ("LEGO_PROVIDER", "route53", True),
+        ("LEXICON_PROVIDER", "gandiv5", True),
+        ("AWS_REGION", "eu-west-1", True),
+        ("AUTH_PROVIDER", "route53", False),
+        ("MY_PROVIDER", "https://user:hunter22@dns.example.com", False),
+    ],
+)
+def test_provider_and_region_names_are_not_masked(name, value, shown):
+    assert (Mask({name: value}).text(value) == value) is shown

@@ -27,8 +27,8 @@ async def refusal(program: Program) -> str:
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (ELF_OF_A_MAINFRAME, "is built for a different machine type"),
-        (b"echo this would run in a shell\n", "is neither a program for Linux nor a script"),
+        (ELF_OF_A_MAINFRAME, "is built for a different CPU architecture"),
+        (b"echo this would run in a shell\n", "is neither a Linux executable nor a script"),
         (b"#!/bin/sh\r\necho\r\n", "has Windows line endings"),
         (b"#!/opt/none/bin/python3\n", "names the interpreter '/opt/none/bin/python3', which is missing"),
         (b"#!\n", "names the interpreter ''"),
@@ -130,7 +130,7 @@ async def test_a_folder_for_programs_that_is_full_or_missing_is_named(
     program = script(tmp_path / "plugin", "true")
     monkeypatch.setattr(programs, "_copy", copy)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    assert f"No space left on device: make room in {tmp_path}" in await refusal(program)
+    assert f"No space left on device: free up space in {tmp_path}" in await refusal(program)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     assert f"No such file or directory: '{tmp_path}/missing/" in await refusal(program)
 

@@ -70,7 +70,9 @@ def test_a_set_is_used_for_its_zones_and_by_its_owners_only() -> None:
     known = sets(a_set("corp", "corp.example", owners=("team-*",)), a_set("wide", "example"))
     assert choose(known, AUTO, NAME, "team-web") == [Choice("memory", "corp")]
     assert choose(known, AUTO, NAME, "alice") == [Choice("memory", "wide")]
-    with pytest.raises(DnsFailed, match=r"'corp' are for corp\.example, which _acme-challenge\.b\.test is not part of"):
+    with pytest.raises(
+        DnsFailed, match=r"'corp' are limited to corp\.example, which does not include _acme-challenge\.b\.test"
+    ):
         choose(known, "corp", "_acme-challenge.b.test", "team-web")
     unknown = r"no DNS credentials are configured for the zone of _acme-challenge\.b\.test"
     with pytest.raises(DnsFailed, match=unknown) as caught:
@@ -175,7 +177,7 @@ async def test_a_second_set_for_a_zone_that_no_longer_works_ends_no_order() -> N
     with capture_logs() as logs:
         async with solver.presented(planned):
             assert len(place.providers["a"].records) == 1
-    told = [one["reason"] for one in logs if one["event"] == "TXT record not written by a further provider"]
+    told = [one["reason"] for one in logs if "additional DNS provider did not write" in one["event"]]
     assert sorted(told) == [
         "DNS credentials 'c': TOKEN from file:/nowhere/token: No such file or directory",
         "_acme-challenge.a.test is in no zone of ours",
@@ -223,8 +225,8 @@ async def test_a_secret_is_read_again_after_five_seconds(autojump_clock: MockClo
     [
         ({"env_from": {"A": SecretSource("gone", "f")}}, "A from vault:gone#f: the secret does not exist"),
         ({"env_from": {"A": SecretSource("dns/corp", "f")}}, "A from vault:dns/corp#f: the secret has no such field"),
-        ({"env_from": {"A": SecretSource("dns/corp", "odd")}}, "A from vault:dns/corp#odd: must be a string"),
-        ({"vault": "dns/corp"}, "vault:dns/corp#odd: must be a string"),
+        ({"env_from": {"A": SecretSource("dns/corp", "odd")}}, "A from vault:dns/corp#odd: the value must be a string"),
+        ({"vault": "dns/corp"}, "vault:dns/corp#odd: the value must be a string"),
         ({"vault": "gone"}, "vault:gone: the secret does not exist"),
     ],
 )

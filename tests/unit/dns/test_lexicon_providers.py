@@ -68,7 +68,7 @@ def test_what_is_missing_and_what_lexicon_can_not_use_are_named() -> None:
     ovh = {"OVH_ENDPOINT": "ovh-eu", "OVH_APPLICATION_KEY": "a", "OVH_APPLICATION_SECRET": "b"}
     with pytest.raises(ConfigInvalid, match="OVH_CONSUMER_KEY: is not set"):
         lexicon_providers()["ovh"].environment(ovh)
-    with pytest.raises(ConfigInvalid, match=r"OVH_CLIENT_ID: can't be used with lexicon, but with lego: .*lego\.lock"):
+    with pytest.raises(ConfigInvalid, match=r"OVH_CLIENT_ID: is supported only by lego, .*lego\.lock"):
         lexicon_providers()["ovh"].environment({**ovh, "OVH_CONSUMER_KEY": "c", "OVH_CLIENT_ID": "d"})
     with pytest.raises(ConfigInvalid, match="LEXICON_HOVER_AUTH_USERNAME: is not set"):
         lexicon_providers()["hover"].environment({})

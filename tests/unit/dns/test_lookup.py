@@ -12,7 +12,7 @@ from dns.rcode import NXDOMAIN
 from dns.rdatatype import RdataType
 from trio.testing import MockClock
 
-from acme_manager.config.model import DnsConfig
+from acme_manager.config.model import DnsConfig, DnsZone
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.wire import NoReply, Server, has_route
 from acme_manager.errors import DnsFailed
@@ -38,7 +38,7 @@ def test_no_resolver_at_all_is_an_error_that_names_the_variable(monkeypatch: pyt
         raise dns.resolver.NoResolverConfiguration
 
     monkeypatch.setattr(dns.resolver, "Resolver", none)
-    with pytest.raises(DnsFailed, match="or ACME_MANAGER_DNS_RESOLVERS"):
+    with pytest.raises(DnsFailed, match="or set ACME_MANAGER_DNS_RESOLVERS"):
         _ = Lookup(DnsConfig()).resolvers("example.com")
 
 
@@ -127,7 +127,7 @@ async def test_signatures_that_a_resolver_rejects_are_told_from_a_resolver_that_
             await look("www.example.test")
         assert caught.value.cause == "dnssec"
         assert str(caught.value).endswith(
-            "127.0.0.1:53 rejects the DNSSEC signatures (SERVFAIL, but it answers if told not to check them): "
+            "127.0.0.1:53 rejects the DNSSEC signatures (SERVFAIL, but it answers with validation disabled): "
             "signature expired (extended error 7)"
         )
     await lookup.check_signatures("www.other.test")
@@ -198,3 +198,10 @@ async def test_no_resolver_learns_that_a_record_is_missing_just_before_it_is_wri
         assert await lookup.places(name) == (name,)
         assert name in lookup.remembered
         assert elapsed() < 3
+
+
+async def test_error_names_the_setting_if_a_configured_server_does_not_serve_the_zone():
+    zone = DnsZone(name="example.test", servers=(("127.0.0.2", 53),))
+    lookup = ServedLookup({}, DnsConfig(resolvers=(("127.0.0.1", 53),), zones={"example.test": zone}))
+    with pytest.raises(DnsFailed, match=r"127\.0\.0\.2:53\. dns_zones\.example\.test\.servers .*\.resolvers instead"):
+        await lookup.places("_acme-challenge.www.example.test")

@@ -160,7 +160,8 @@ async def test_each_plugin_is_asked_once_about_itself_and_again_when_it_changes_
             descriptions.go_by(config(mine, silent, late))
             while not (warned := [one for one in logs if one["log_level"] == "warning"]):  # noqa: ASYNC110 as above
                 await trio.sleep(0.01)
-        assert (warned[0]["event"], warned[0]["plugin"]) == ("plugin could not describe itself", "late")
+        assert warned[0]["event"].startswith("can't read the plugin's description")
+        assert warned[0]["plugin"] == "late"
         away.rename(late.path)
         await described(descriptions, mine, silent, late)
         source = PluginSource(plugin_runner(), descriptions).at(config(mine, silent, late))
@@ -238,7 +239,7 @@ async def test_who_removes_all_values_of_a_name_does_so_once_no_order_needs_any(
             pass
         assert zone.read_text().split() == ["second", "first"]
         assert list(solvers.left) == [first]  # to be removed later
-        with pytest.raises(DnsFailed, match="another order has a record"):
+        with pytest.raises(DnsFailed, match="another order uses the same name"):
             await solvers.remove(first)
     assert not zone.exists()
 

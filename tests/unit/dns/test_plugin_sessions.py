@@ -84,8 +84,8 @@ async def test_what_nobody_removed_ends_with_the_block(tmp_path: Path) -> None:
     ("body", "error"),
     [
         ('print(\'{"error": "no such zone", "cause": "zone"}\')\nsys.exit(1)', "no such zone"),
-        ("sys.exit(0)", "ended without keeping the record"),
-        ("import time\ntime.sleep(3600)", "was not written within 0.5 s"),
+        ("sys.exit(0)", "exited without keeping the TXT record"),
+        ("import time\ntime.sleep(3600)", "did not create the TXT record .* within 0.5 s"),
     ],
 )
 async def test_a_record_that_was_not_written_is_an_error(tmp_path: Path, body: str, error: str) -> None:

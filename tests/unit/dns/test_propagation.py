@@ -23,7 +23,7 @@ YES = ServerAnswer(complete=True, words="returns the record")
 def test_the_error_names_only_servers_that_did_not_show_the_record() -> None:
     error = explain({("a.test", FIRST): YES, ("a.test", SECOND): NO}, 60)
     expected = "ns2.test (192.0.2.2:53) does not return the TXT record of a.test: it says no"
-    remedy = "If it only takes longer, set dns_zones.ZONE.timeout in the server's config.yml to more seconds"
+    remedy = "If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
     assert str(error) == f"not visible in DNS after 60 s: {expected}. {remedy}"
     assert error.server == str(SECOND)
 
@@ -97,4 +97,4 @@ async def test_a_record_that_came_without_a_new_serial_is_told(
     monkeypatch.setattr(lookup.queries, "ask", ask)
     with pytest.raises(DnsFailed) as caught:
         await Propagation(lookup).wait({"_acme-challenge.a.test": Awaited({"v"}, Timing(timeout=7))}, print)
-    assert ("the same serial number" in str(caught.value)) is told
+    assert ("the same SOA serial" in str(caught.value)) is told

@@ -114,7 +114,7 @@ def test_a_key_file_is_read_as_name_servers_read_it(tmp_path: Path, text: str) -
 def test_a_key_file_without_a_key_or_that_is_not_there_is_refused(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(f'secret "{SECRET}";')
     assert (
-        "has no statement"
+        "contains no key statement"
         in complaints({**NAMESERVER, "RFC2136_TSIG_FILE": str(tmp_path / "key")})["RFC2136_TSIG_FILE"]
     )
     missing = complaints({**NAMESERVER, "RFC2136_TSIG_FILE": str(tmp_path / "none")})["RFC2136_TSIG_FILE"]

@@ -91,7 +91,8 @@ def test_a_variable_without_effect_is_let_pass() -> None:
 
 def test_cloudflare_wants_a_token_or_a_key() -> None:
     with pytest.raises(
-        ConfigInvalid, match=r"CLOUDFLARE_DNS_API_TOKEN: is not set for the server; .* Alternatives: .*CF_API_KEY"
+        ConfigInvalid,
+        match=r"CLOUDFLARE_DNS_API_TOKEN: is not set in the server's environment .* Alternatives: .*CF_API_KEY",
     ):
         read_variables(BY_NAME["cloudflare"], {"CLOUDFLARE_EMAIL": "ops@example.org"})
     with pytest.raises(ConfigInvalid, match=r"CF_API_TOKEN: .*did you mean CF_DNS_API_TOKEN\?"):

@@ -98,7 +98,8 @@ async def test_a_removal_that_fails_is_logged_and_counted_and_the_others_go_on(
         async with solver.presented(traces("a", "b")):
             pass
     assert provider.records == {("_acme-challenge.a.test", "a")}
-    assert [(entry["event"], entry["name"]) for entry in logs] == [("TXT record not removed", "_acme-challenge.a.test")]
+    assert [entry["name"] for entry in logs] == ["_acme-challenge.a.test"]
+    assert logs[0]["event"].startswith("TXT record not removed")
     assert registry.get_sample_value("acme_manager_dns_records_left_behind_total", {"provider": "memory"}) == 1
 
 
@@ -332,3 +333,20 @@ async def test_a_record_that_the_provider_has_already_is_used_if_dns_shows_it(
             reached = True
     assert reached == shown
     assert provider.records == set()
+
+
+class ProviderWithoutZones(MemoryProvider):
+    async def own_zone(self, name):
+        raise DnsFailed(f"no zone for {name}", cause="zone")
+
+
+async def test_error_advises_a_cname_record_if_the_provider_does_not_host_the_zone():
+    name = "_acme-challenge.www.example.test"
+    provider = ProviderWithoutZones()
+    provider.foreign = {name}
+    config = DnsConfig(resolvers=(("127.0.0.1", 53),))
+    shared = DnsSolvers(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    shared.lookup = ServedLookup({"example.test": ""}, config)
+    with pytest.raises(DnsFailed, match=f"host the zone example.test .* or add a CNAME record from {name}"):
+        async with shared.solver("memory").presented([TxtRecord("memory", name, "v").trace()]):
+            raise AssertionError("not reached")

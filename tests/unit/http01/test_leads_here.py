@@ -41,16 +41,16 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
 @pytest.mark.parametrize(
     ("status", "body", "headers", "ok", "words"),
     [
-        ("404 Not Found", f'{{"detail": "{OURS}"}}', (), True, "leads to this server"),
-        ("404 Not Found", "<h1>nginx</h1>", (), False, "leads to another one, which answers with status 404"),
+        ("404 Not Found", f'{{"detail": "{OURS}"}}', (), True, "reaches this server"),
+        ("404 Not Found", "<h1>nginx</h1>", (), False, "reaches a different server, which answers with status 404"),
         ("200 OK", "Welcome!", (), False, "which answers with status 200"),
-        ("301 Moved", "", ("Location: /.well-known/acme-challenge/",), False, "again and again"),
+        ("301 Moved", "", ("Location: /.well-known/acme-challenge/",), False, "too many times"),
         (
             "301 Moved",
             "",
             ("Location: https://www.elsewhere.test/a?b",),
             None,
-            "sends it on to https://www.elsewhere.test",
+            "redirects the challenge request to https://www.elsewhere.test",
         ),
         ("301 Moved", "", (f"Location: https://{NAME}/",), None, "Connection refused"),
         ("nonsense", "", (), None, "is not HTTP/1.1"),
@@ -72,4 +72,4 @@ async def test_one_address_that_leads_elsewhere_is_enough_and_silence_is_not() -
 
 async def test_addresses_that_no_ca_reaches_are_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.http01.leads_here.KeptConnections", None)  # whoever asks fails before that
-    assert await leads_here(NAME, ["fe80::1"]) == (None, "no CA can connect to fe80::1")
+    assert await leads_here(NAME, ["fe80::1"]) == (None, "a CA can't connect to the address fe80::1")

@@ -56,9 +56,9 @@ async def test_links_below_the_root_are_not_followed(tmp_path: Path, link: str) 
     (root / link).symlink_to(elsewhere)
     (elsewhere / "token").write_text("ours")
     store = Webroot((root,))
-    with pytest.raises(ChallengeFailed, match="not symbolic links"):
+    with pytest.raises(ChallengeFailed, match="not be symbolic links"):
         await store.put("token", "answer")
-    with pytest.raises(ChallengeFailed, match="not symbolic links"):
+    with pytest.raises(ChallengeFailed, match="not be symbolic links"):
         await store.remove("token")
     assert [(one.name, one.read_text()) for one in elsewhere.iterdir()] == [("token", "ours")]
 

@@ -129,7 +129,7 @@ async def test_a_folder_that_can_not_be_read_or_written_matters_only_where_stora
     used = await _account_used(ca, storage)
     with capture_logs() as logs:
         assert await _account_used(ca, storage, tmp_path) == used
-    assert any(line["event"] == "account not copied to its folder" for line in logs)
+    assert any("can't copy the ACME account" in line["event"] for line in logs)
     assert (tmp_path / "ca" / "private_key.pem").read_text() == "precious"
 
 
@@ -137,7 +137,7 @@ async def test_what_storage_has_and_is_no_account_is_named_and_left_alone(autoju
     for value in ({"x": 1}, {"private_key": "precious"}, {"private_key": new_key(), "next_private_key": 7}):
         storage = new_storage()
         await storage.put(ACCOUNT, value, expected=0)
-        with pytest.raises(IssuanceFailed, match=f"'{ACCOUNT}' in storage is not an account") as caught:
+        with pytest.raises(IssuanceFailed, match=f"'{ACCOUNT}' in storage is not a valid ACME account") as caught:
             await _account_used(FakeCa(), storage)
         assert "precious" not in str(caught.value)
         assert (await storage.get(ACCOUNT)).version == 1
@@ -156,7 +156,7 @@ async def test_without_storage_an_account_that_is_known_is_used_and_another_wait
         await issue(knows)
         await knows.check()
         ca.faults = [lambda _: problem("unauthorized", 403)]
-        with pytest.raises(IssuanceFailed, match="does not permit"):  # most likely it isn't about the account
+        with pytest.raises(IssuanceFailed, match="denied authorization"):  # most likely it isn't about the account
             await issue(knows)
         ca.forget_accounts()
         with pytest.raises(type(error)):
@@ -171,7 +171,7 @@ async def test_an_account_that_others_change_all_the_time_is_no_endless_loop(aut
         async def put(self, key: str, value: object, *, expected: int) -> int:
             raise StaleVersion(key, expected)
 
-    with pytest.raises(StorageUnavailable, match="keeps being changed by others"):
+    with pytest.raises(StorageUnavailable, match="other nodes keep changing it"):
         await _account_used(FakeCa(), Busy(FixedClock()))
 
 

@@ -193,7 +193,7 @@ async def test_an_order_whose_replaces_is_refused_is_placed_once_without_it(
         await _issued(ca, replaces=LEAF)
     assert [order.get("replaces") for order in ca.placed] == [None]
     assert ca.count("newOrder") == tries + 1
-    assert [line["reason"] for line in logs if line["event"] == "order placed again without 'replaces'"]
+    assert [line["reason"] for line in logs if "ordering again without 'replaces'" in line["event"]]
 
 
 @pytest.mark.parametrize("code", ["rejectedIdentifier", "rateLimited"])

@@ -104,7 +104,7 @@ async def test_a_binding_that_is_taken_out_once_it_is_used_changes_nothing(autoj
 async def test_a_binding_that_the_ca_refused_can_be_corrected(autojump_clock: MockClock) -> None:
     wants = {"register externalAccountBinding": refusal("externalAccountRequired", "bind it")}
     storage, ca = new_storage(), FakeCa(habits=Habits(needs=wants))
-    with pytest.raises(AccountRefused, match="get a new kid and hmac"):
+    with pytest.raises(AccountRefused, match="get new EAB credentials"):
         await used(ca, storage, **OLD)
     await used(ca, storage, **NEW)
     kept = (await storage.get(ACCOUNT)).value

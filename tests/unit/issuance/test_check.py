@@ -19,7 +19,7 @@ async def test_a_check_asks_the_ca_for_the_account_each_time() -> None:
         await issuer.check()
         assert [(method, path.split("/")[1]) for method, path in ca.requests] == [("GET", "dir"), ("POST", "account")]
         ca.faults = [lambda _: None, lambda _: httpx.Response(200, json={"status": "deactivated"})]
-        with pytest.raises(IssuanceFailed, match=r"our account .* is deactivated; to get another"):
+        with pytest.raises(IssuanceFailed, match=r"the ACME account .* is deactivated; to register a new"):
             await issuer.check()
         ca.faults = [lambda _: None, lambda _: problem("unauthorized", 401, detail="account is revoked")]
         with pytest.raises(IssuanceFailed, match="account is revoked; to get another"):
@@ -36,7 +36,7 @@ async def test_a_directory_that_can_not_be_read_is_told_from_trouble_with_the_ac
             (httpx.Response(200, text="<html>"), "correct its ca_dir_url"),
             (
                 httpx.Response(200, html="<title>Log in"),
-                "response is a web page; if that stays so, correct its ca_dir_url",
+                "response is a web page; if this persists, correct its ca_dir_url",
             ),
             (httpx.Response(404), "correct its ca_dir_url"),
             (httpx.Response(403, html="<title>Blocked by\n IT"), "the CA answered 403 with a web page$"),

@@ -35,9 +35,9 @@ async def test_a_crl_is_fetched_over_http_too() -> None:
         ("http://ca.test/moved", "status 302"),
         ("http://ca.test/long", "more than 5 bytes"),
         ("http://me:secret@ca.test/list", "without a user name"),
-        ("http:///list", "needs an http address"),
-        ("httpx://ca.test/list", "needs an http address"),
-        ("http://ca.test:port/", "not a URL"),
+        ("http:///list", "must be an http or https URL"),
+        ("httpx://ca.test/list", "must be an http or https URL"),
+        ("http://ca.test:port/", "not a valid URL"),
     ],
 )
 async def test_whatever_else_a_certificate_names_is_refused(

@@ -362,7 +362,7 @@ async def test_the_debug_log_has_the_exchange_and_no_secret(tmp_path: Path, auto
     with capture_logs() as logs:
         async with opened(ca, tmp_path, common=common, eab=True, kid="k", hmac="c2VjcmV0LXNlY3JldC1zZWNyZXQ") as issuer:
             await issue(issuer)
-    exchanges = [line for line in logs if line["event"] == "exchange with the CA"]
+    exchanges = [line for line in logs if line["event"] == "ACME request and response"]
     assert len(exchanges) == len(ca.requests)
     assert any(line["url"] == f"{BASE}/newOrder" and line["sent"]["identifiers"] for line in exchanges)
     text = repr(logs)

@@ -62,12 +62,12 @@ async def test_a_whole_life_at_each_ca(autojump_clock: MockClock, name: str) -> 
 @pytest.mark.parametrize(
     ("name", "settings", "advice"),
     [
-        ("ZeroSSL", BOUND, "set the issuer's contact"),
-        ("Google Trust Services", BOUND, "this CA accepts no account without a contact"),
-        ("SSL.com", BOUND, "this CA accepts no account without a contact"),
-        ("HARICA", CONTACT, "set eab, kid and hmac"),
-        ("SSL.com", CONTACT, "set eab, kid and hmac"),  # its directory says that this is not needed
-        ("Sectigo", CONTACT | BOUND | {"kid": "kid-0"}, "get a new kid and hmac from the CA"),
+        ("ZeroSSL", BOUND, "set the issuer's 'contact'"),
+        ("Google Trust Services", BOUND, "this CA requires a contact email address"),
+        ("SSL.com", BOUND, "this CA requires a contact email address"),
+        ("HARICA", CONTACT, "set the issuer's 'eab', 'kid' and 'hmac'"),
+        ("SSL.com", CONTACT, "set the issuer's 'eab', 'kid' and 'hmac'"),  # its directory says that this is not needed
+        ("Sectigo", CONTACT | BOUND | {"kid": "kid-0"}, "get new EAB credentials"),
     ],
 )
 async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
@@ -84,8 +84,8 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
 @pytest.mark.parametrize(
     ("name", "request_", "said", "cause", "cure"),
     [
-        ("Let's Encrypt", {"days": 30}, "leave out 'days'", "rejected", Cure.PERSON),
-        ("step-ca", {"days": 30}, "leave out 'days'", "rejected", Cure.PERSON),
+        ("Let's Encrypt", {"days": 30}, "remove 'days'", "rejected", Cure.PERSON),
+        ("step-ca", {"days": 30}, "remove 'days'", "rejected", Cure.PERSON),
         ("Let's Encrypt", {"profile": "tlsclient"}, "only classic, shortlived, tlsserver", "rejected", Cure.PERSON),
         ("Let's Encrypt", {}, "Please visit: https://ca.test/sfe/v1/unpause?jwt=x", "paused", Cure.PERSON),
     ],
@@ -128,7 +128,9 @@ async def test_an_account_whose_contact_can_not_be_changed_is_used_all_the_same(
         with capture_logs() as logs:
             async with opened(ca, storage=storage, **BOUND, contact=contact) as issuer:
                 await issue(issuer)
-    assert [line["event"] for line in logs if line["log_level"] == "error"] == ["contact not changed at the CA"]
+    assert [line["event"].partition(";")[0] for line in logs if line["log_level"] == "error"] == [
+        "can't update the ACME account's contact at the CA"
+    ]
     assert ca.accounts == 1
 
 

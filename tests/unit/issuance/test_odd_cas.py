@@ -66,7 +66,7 @@ async def test_a_broken_alternate_chain_costs_no_certificate(autojump_clock: Moc
     assert belong_together(issued.chain, request.csr)
     assert issued.url == f"{BASE}/certificate/1"
     assert (len(ca.placed), finalized(ca)) == (1, 1)
-    assert any(line["event"] == "preferred chain not offered" for line in logs)
+    assert any("does not offer the preferred chain" in line["event"] for line in logs)
 
 
 async def test_an_alternate_chain_may_have_a_relative_url(autojump_clock: MockClock) -> None:
@@ -101,7 +101,7 @@ async def test_people_hear_of_a_certificate_that_clients_refuse_as_its_issuers_o
         (1, False, None, ["CN=Fake Root"]),
         (1, False, bundle, []),
         (2, False, None, []),
-        (2, True, None, ["timestamps of public logs (SCTs)"]),
+        (2, True, None, ["Certificate Transparency timestamps (SCTs)"]),
     ):
         registry = CollectorRegistry()
         async with opened(FakeCa(depth=depth, public=public), registry=registry, ca_bundle=ca_bundle) as issuer:
@@ -246,7 +246,7 @@ async def test_a_challenge_that_was_looked_for_too_early_is_answered_again(autoj
             await issue(issuer, solver=solver)
     assert elapsed() < 8
     assert ca.answered == 3
-    said = [line["reason"] for line in logs if line["event"] == "name not validated yet"]
+    said = [line["reason"] for line in logs if "has not validated the name yet" in line["event"]]
     assert len(said) == 2
     assert "error looking up TXT records" in said[0]
 
@@ -266,7 +266,7 @@ async def test_a_name_that_can_not_be_validated_is_the_reason_and_not_the_ca(
 
 async def test_a_name_that_a_ca_refuses_without_a_reason_is_told(autojump_clock: MockClock) -> None:
     async with opened(FakeCa(failures=[{}])) as issuer:
-        with pytest.raises(IssuanceFailed, match=r"www\.example\.org: the CA did not receive .*: it does not say why"):
+        with pytest.raises(IssuanceFailed, match=r"www\.example\.org: the CA did not receive .*: no reason was given"):
             await issue(issuer)
 
 

@@ -124,7 +124,8 @@ async def test_a_profile_is_passed_on_or_refused_by_what_the_ca_offers(
 
 
 @pytest.mark.parametrize(
-    ("meta", "message"), [({"externalAccountRequired": True}, "set eab, kid and hmac"), ({"profiles": 7}, "profiles")]
+    ("meta", "message"),
+    [({"externalAccountRequired": True}, "set the issuer's 'eab', 'kid' and 'hmac'"), ({"profiles": 7}, "profiles")],
 )
 async def test_a_directory_says_more_than_urls(
     tmp_path: Path, autojump_clock: MockClock, meta: dict[str, Any], message: str

@@ -90,7 +90,7 @@ async def test_what_was_put_is_removed_from_there_also_when_another_store_is_con
 async def test_traces_of_others_are_refused_and_the_own_ones_are_seen_to(tmp_path: Path, trace: Trace) -> None:
     store = solver("webroot", WebrootConfig(roots=(tmp_path,)))
     async with store.presented(own := await store.plan([challenge()])):
-        with pytest.raises(ChallengeFailed, match="a stored trace"):
+        with pytest.raises(ChallengeFailed, match="stored cleanup record"):
             await store.remove([trace, *own])
         assert not (tmp_path / ".well-known/acme-challenge/token").exists()
 
@@ -150,7 +150,7 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
             ({}, "set AWS_ACCESS_KEY_ID"),
             (
                 {**files, "AWS_SESSION_TOKEN": "\u201ctoken\u201d"},
-                "^AWS_SESSION_TOKEN contains characters that can't be sent$",
+                "^AWS_SESSION_TOKEN contains characters that are not allowed in an HTTP header; correct its value$",
             ),
         ):
             store = solver("s3", config, environ)
@@ -226,7 +226,7 @@ async def test_what_another_order_has_put_there_since_stays() -> None:
 async def test_what_was_presented_in_another_way_is_told(others: Sequence[Trace]) -> None:
     tls = TlsChallenges(shared := SingleNode(), lambda: True)
     async with tls.presented([trace("a.test", "a")]):
-        with pytest.raises(ChallengeFailed, match="presented by another method"):
+        with pytest.raises(ChallengeFailed, match="created with another method"):
             await tls.remove([*others, trace("a.test", "a")])
         assert list(shared.items("")) == []
 
@@ -335,15 +335,15 @@ async def test_a_look_ahead_shows_the_record_to_create() -> None:
     names = {"domain": "example.com", "san": "*.example.com,www.example.com"}
     async with look(**names, dns_challenge="dns-persist-01") as found:
         assert [(one.ok, one.detail, one.remedy) for one in found if one.check == "dns-persist-01"] == [
-            (True, "example.com: a record authorizes our account", ""),
+            (True, "example.com: a TXT record authorizes the issuer's ACME account", ""),
             (
                 False,
-                "*.example.com: no record for our account",
+                "*.example.com: no TXT record authorizes the issuer's ACME account",
                 f'create: _validation-persist.example.com. IN TXT "ca.test; accounturi={ACCOUNT}; policy=wildcard"',
             ),
             (
                 False,
-                "www.example.com: no record for our account",
+                "www.example.com: no TXT record authorizes the issuer's ACME account",
                 f'create: _validation-persist.www.example.com. IN TXT "ca.test; accounturi={ACCOUNT}"',
             ),
         ]

@@ -151,7 +151,10 @@ async def test_a_name_in_a_new_domain_that_is_nearly_a_known_one_is_questioned(l
     assert [one.ok for one in await look.about("names", **wrong)] == [True]
     await look.world.certificates.request(ALICE, wish(domain="shop.example.com"))
     _, doubt = await look.about("names", **wrong)
-    assert (doubt.ok, doubt.detail) == (None, "www.exmaple.com is in a new domain: did you mean www.example.com?")
+    assert (doubt.ok, doubt.detail) == (
+        None,
+        "you have no certificates in the domain of www.exmaple.com yet: did you mean www.example.com?",
+    )
     assert [one.ok for one in await look.about("names", domain="new.example.com")] == [True]
     bob = attrs.evolve(ALICE, username="bob")
     assert len(await look.about("names", caller=bob, **wrong)) == 1, "others' domains are not shown"
@@ -213,7 +216,7 @@ async def test_caa_records_that_can_not_be_looked_up_are_an_unknown_of_that_name
     found = {one.ok: one for one in await look.about("caa", domain="open.test", san="lost.test,a.lost.test")}
     assert found[True].detail.startswith("open.test: ")
     assert found[None].detail.startswith("lost.test, a.lost.test: lost.test can't be looked up")
-    assert "a CA does not issue either" in found[None].remedy
+    assert "a CA does not issue while CAA queries fail" in found[None].remedy
 
 
 @pytest.mark.parametrize(
@@ -222,8 +225,13 @@ async def test_caa_records_that_can_not_be_looked_up_are_an_unknown_of_that_name
         ("zoned", "www.example.com", True, "belongs at www.auth.test (CNAME), in zone auth.test, which the provider"),
         ("zoned", "*.www.example.com", True, "belongs at www.auth.test (CNAME)"),
         ("zoned", "example.com", False, "in zone example.com, but name server 192.0.2.53:53 is not authoritative"),
-        ("zoned", "x.auth.test", True, "belongs in zone auth.test, which the provider manages"),
-        ("plain", "example.com", None, "whether the provider can write it is only known once it does"),
+        (
+            "zoned",
+            "x.auth.test",
+            True,
+            "belongs in zone auth.test, which the DNS provider hosts (write access was not tested)",
+        ),
+        ("plain", "example.com", None, "the DNS provider's write access is not tested until the order is placed"),
     ],
 )
 async def test_where_a_record_goes_and_who_is_in_charge_there_is_shown(
@@ -233,7 +241,7 @@ async def test_where_a_record_goes_and_who_is_in_charge_there_is_shown(
     assert found.ok is ok
     assert words in found.detail
     if ok is False:
-        assert "have a CNAME record lead _acme-challenge.example.com into a zone that it manages" in found.remedy
+        assert "add a CNAME record from _acme-challenge.example.com to a zone that it hosts" in found.remedy
 
 
 async def test_a_zone_that_only_the_provider_sees_is_an_unknown() -> None:
@@ -241,7 +249,7 @@ async def test_a_zone_that_only_the_provider_sees_is_an_unknown() -> None:
         look.lookup.zones = ("test",)
         found = await look.only("dns-01", domain="auth.test", dns_challenge="zoned")
         assert found.ok is None
-        assert "would write into its zone auth.test" in found.detail
+        assert "would write to its zone auth.test" in found.detail
 
 
 @pytest.mark.parametrize(("provider", "words"), [("nobody", "does not exist"), ("broken", "BROKEN_KEY: is missing")])
@@ -256,12 +264,12 @@ async def test_http_01_shows_the_addresses_that_the_ca_is_going_to_ask(look: Loo
     assert [(one.ok, one.detail) for one in found] == [
         (
             True,
-            "example.com: the CA connects to 2001:db8::1, 192.0.2.1 on port 80; "
-            "it prefers IPv6, so that has to lead to the right server, too; 192.0.2.1 leads to this server",
+            "example.com: the CA connects to 2001:db8::1, 192.0.2.1 on port 80 "
+            "(the CA prefers IPv6, so the IPv6 address must reach the same server); 192.0.2.1 leads to this server",
         ),
         (True, "www.example.com: the CA connects to 192.0.2.2 on port 80; 192.0.2.2 leads to this server"),
-        (False, "nowhere.test: it has neither an A nor an AAAA record, so the CA can't connect to it"),
-        (True, "192.0.2.7: the CA connects to it on port 80; 192.0.2.7 leads to this server"),
+        (False, "nowhere.test: the name has neither an A nor an AAAA record, so the CA can't connect to it"),
+        (True, "192.0.2.7: the CA connects to this address on port 80; 192.0.2.7 leads to this server"),
     ]
 
 
@@ -273,19 +281,19 @@ async def test_an_address_is_missing_where_an_alias_leads(look: Look) -> None:
 async def test_servers_are_asked_only_about_names_that_the_token_may_have(look: Look) -> None:
     for domains, answer in (("example.com", "; 192.0.2.1 leads to this server"), ("other.test", "")):
         found = await look.about("http-01", caller=attrs.evolve(ALICE, domains=(domains,)), domain="example.com")
-        assert [one.detail.partition(" right server, too")[2] for one in found] == [answer]
+        assert [one.detail.partition(" the same server)")[2] for one in found] == [answer]
 
 
 @pytest.mark.parametrize(
     ("profile", "names", "ok", "words"),
     [
         ("", 100, True, "up to 100 names; the certificate will have a common name"),
-        ("", 101, False, "101 names exceed the 100"),
+        ("", 101, False, "101 names, but the profile allows only 100"),
         ("tlsserver", 25, True, "no common name"),
-        ("tlsserver", 26, False, "26 names exceed the 25"),
+        ("tlsserver", 26, False, "26 names, but the profile allows only 25"),
         ("shortlived", 25, True, "up to 25 names"),
         ("tlsclient", 1, False, "does not offer 'tlsclient'"),
-        ("new", 1, True, "its limits are not known"),
+        ("new", 1, True, "the profile's limits are not known"),
     ],
 )
 async def test_a_profile_has_to_be_offered_and_large_enough(
@@ -311,7 +319,7 @@ async def test_of_a_ca_whose_limits_nobody_knows_nothing_is_claimed(look: Look) 
 
 async def test_a_lifetime_is_refused_by_lets_encrypt_and_by_a_window_that_does_not_fit(look: Look) -> None:
     assert (await look.only("lifetime")).ok is True
-    assert "leave out 'days'" in (await look.only("lifetime", days=30, renewal_days="5")).remedy
+    assert "remove 'days'" in (await look.only("lifetime", days=30, renewal_days="5")).remedy
     assert "lower than" in (await look.only("lifetime", days=10, renewal_days="20")).detail
 
 
@@ -435,7 +443,7 @@ async def test_a_new_name_that_tokens_of_hosts_lack_is_told_with_their_number(lo
     _, told = await look.about("certificate", san="new.example.com")
     assert (told.ok, told.detail) == (
         None,
-        "tokens that read it now, but do not cover all its new names: 1 of 3",
+        "1 of the 3 tokens that can read this certificate are not allowed all of its new names",
     )
 
 
@@ -478,12 +486,16 @@ async def test_addresses_that_a_public_ca_can_not_reach_are_told() -> None:
         names = {"domain": "inside.test", "san": "both.test,outside.test,nowhere.test,10.2.0.46,192.0.2.7"}
         told = [(one.ok, one.detail) for one in await look.about("http-01", **names) if "private" in one.detail]
         assert told == [
-            (None, "inside.test: it has only private addresses here (10.2.0.46), which a public CA can't reach"),
             (
                 None,
-                "both.test: it has only private addresses here (fd00::5, 192.168.1.5), which a public CA can't reach",
+                "inside.test: the name resolves only to private addresses (10.2.0.46), which a public CA can't reach",
             ),
-            (False, "10.2.0.46: a private address, which no public CA certifies"),
+            (
+                None,
+                "both.test: the name resolves only to private addresses (fd00::5, 192.168.1.5),"
+                " which a public CA can't reach",
+            ),
+            (False, "10.2.0.46: public CAs do not issue certificates for private IP addresses"),
         ]
         over_tls = await look.about("tls-alpn-01", **names, http_challenge="tls-alpn-01")
         assert [one.detail for one in over_tls if "private" in one.detail] == [detail for _, detail in told]
@@ -492,3 +504,9 @@ async def test_addresses_that_a_public_ca_can_not_reach_are_told() -> None:
         ]
         look.ca.said = IssuerFacts()  # a CA of one's own
         assert not [one for one in await look.found(**names) if "private" in one.detail]
+
+
+async def test_wildcard_gets_no_http_challenge_advice(look):
+    findings = await look.found(domain="*.nowhere.test", http_challenge="kvring")
+    assert any("a wildcard requires dns-01" in finding.detail for finding in findings)
+    assert [finding for finding in findings if finding.check == "http-01"] == []
