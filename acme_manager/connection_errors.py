@@ -56,7 +56,7 @@ def distrust(error: BaseException) -> ssl.SSLCertVerificationError | None:
 def remedy_for(untrusted: ssl.SSLCertVerificationError, roots: str, names: str = "") -> str:
     """Return what helps if a certificate is not trusted: `names` if it has others, `roots` if its CA is unknown."""
     if untrusted.verify_code in BY_DATE:
-        return "; it needs another one, unless this host's clock is wrong"
+        return "; the certificate must be replaced, unless this host's clock is wrong"
     return names if untrusted.verify_code in _OTHER_NAMES else roots
 
 

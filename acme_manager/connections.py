@@ -236,7 +236,7 @@ class _Connection:
             yield part
             if self._chunked and not self._left:
                 if await self._line():
-                    raise httpx.RemoteProtocolError("the response has a chunk that is longer than it says")
+                    raise httpx.RemoteProtocolError("the response has a chunk that is longer than its declared size")
                 await self._next_chunk()
 
     async def _next_chunk(self) -> None:
@@ -257,7 +257,7 @@ class _Connection:
     async def _more(self, otherwise: str) -> None:
         """Receive more of a head or a line."""
         if len(self._arrived) > _LONGEST_HEAD:
-            raise httpx.RemoteProtocolError("the response has too long a head")
+            raise httpx.RemoteProtocolError("the response headers are too long")
         if not await self._receive():
             raise httpx.RemoteProtocolError(otherwise)
 

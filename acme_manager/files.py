@@ -90,7 +90,7 @@ def _open_special(path: Path) -> BinaryIO | None:
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
     except OSError as error:
         if error.errno == errno.ENXIO and stat.S_ISFIFO(mode):
-            raise OSError(error.errno, "nobody reads from this pipe", str(path)) from None
+            raise OSError(error.errno, "no process is reading from this pipe", str(path)) from None
         raise
     os.set_blocking(descriptor, True)
     return os.fdopen(descriptor, "wb")

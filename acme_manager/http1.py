@@ -55,7 +55,7 @@ def read_head(octets: bytes, method: str) -> ResponseHead:
     code, values = int(status[2]), _values(fields)
     chunked, lengths = values[b"transfer-encoding"] == [b"chunked"], set(values[b"content-length"])
     if (values[b"transfer-encoding"] and not chunked) or len(lengths) > 1 or not all(map(bytes.isdigit, lengths)):
-        raise ValueError("the length of the response can't be told")
+        raise ValueError("the response has invalid Content-Length or Transfer-Encoding headers")
     length = None if chunked or not lengths else int(lengths.pop())
     if method == "HEAD" or code < 200 or code in {204, 304}:
         chunked, length = False, 0

@@ -59,7 +59,10 @@ class PluginMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.runs = Counter(
-            "acme_manager_plugin_runs_total", "Plugin runs.", ["plugin", "action", "exit_code"], registry=registry
+            "acme_manager_plugin_runs_total",
+            "Plugin runs, by plugin, action and exit code.",
+            ["plugin", "action", "exit_code"],
+            registry=registry,
         )
         self.seconds = Histogram(
             "acme_manager_plugin_run_seconds",
@@ -147,7 +150,7 @@ class PluginRunner:
         hurried = attrs.evolve(plugin, timeout=min(plugin.timeout, _INTRODUCTION))
         answer = await self.run(hurried, _DESCRIBE, [_DESCRIBE], b"{}", interpreter=interpreter, optional=True)
         if answer.returncode in _NOT_STARTED:
-            tried = f"'{plugin.path} {_DESCRIBE}' ends with exit code {answer.returncode}"
+            tried = f"'{plugin.path} {_DESCRIBE}' exited with code {answer.returncode}"
             raise PluginFailed(f"plugin '{plugin.name}' lacks a program that it needs: {tried}")
         return {} if answer.returncode else answer.said
 

@@ -177,13 +177,20 @@ class _Attempt:
         said = f"{status} {HTTPStatus(status).phrase}" if status in _KNOWN else str(status)
         if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             if self._password is None:
-                return self._final(f"which requires a user name and password ({said}): http://user:password@…")
-            care = "the same ones are sent once an hour at most, so that the account is not locked"
-            return self._final(f"which refuses the user name and password in it ({said}): correct them; {care}")
+                return self._final(
+                    f"which requires a user name and password ({said}): add them to the proxy URL, as in "
+                    "http://user:password@…"
+                )
+            care = "to avoid an account lockout, the same credentials are retried at most once an hour"
+            return self._final(
+                f"which rejects the user name and password ({said}): correct them in the proxy URL; {care}"
+            )
         remedy = f"list {host} in {self._proxy.exceptions} if it can be reached directly"
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in _TRANSIENT:
             return self._passing(f"which can't reach {host}:{port} ({said}); {remedy}")
-        return self._final(f"which refuses the way to {host}:{port} ({said}): have it allowed there, or {remedy}")
+        return self._final(
+            f"which denies access to {host}:{port} ({said}): allow this destination on the proxy, or {remedy}"
+        )
 
     def doubt(self) -> str:
         """Return what to say if a response is not what the server gives."""

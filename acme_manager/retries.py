@@ -47,5 +47,5 @@ class Told:
     def over(self) -> None:
         """Log that it works, if it did not."""
         if self.reason:
-            self._log.info("works again", after=self._event, over=True)
+            self._log.info("recovered from an earlier failure", after=self._event, over=True)
             self.reason = ""

@@ -184,7 +184,7 @@ async def in_folder(folder: Hashable, function: Callable[..., R], *args: object,
     limiter = _THREADS.setdefault(folder, trio.CapacityLimiter(4))
     with trio.move_on_after(patience):
         return await trio.to_thread.run_sync(function, *args, limiter=limiter, abandon_on_cancel=True)
-    raise OSError(ETIMEDOUT, "it does not respond, as if the host that shares it were off")
+    raise OSError(ETIMEDOUT, "the directory does not respond; if it is a network share, check that its server is up")
 
 
 class Checkpoints:

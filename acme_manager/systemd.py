@@ -74,4 +74,8 @@ class Systemd:
                 channel.settimeout(_PATIENCE)
                 channel.sendto(text.encode(), f"\0{name[1:]}" if name.startswith("@") else name)
         except OSError as error:
-            _log.warning("systemd can't be told how the service does", socket=name, err=str(error))
+            _log.warning(
+                "can't send the service status to systemd; systemd may treat the service as not started or hung",
+                socket=name,
+                err=str(error),
+            )

@@ -107,7 +107,10 @@ class FollowedTrust(ssl.SSLContext):
             import structlog  # noqa: PLC0415 `-health` runs every few seconds, and needs the rest of this
 
             log = structlog.get_logger(__name__)
-            log.error("file with roots can't be read, only those from before are trusted", error=str(error))
+            log.error(
+                "can't read the changed CA bundle; still trusting the previously loaded CA certificates",
+                error=str(error),
+            )
             return
         if self._protocols:
             made.set_alpn_protocols(self._protocols)

@@ -53,7 +53,7 @@ class Memory:
     """All of it. Threads may log, too: so nothing iterates over what they change."""
 
     def __init__(self) -> None:
-        help = "Warnings and errors in the log of which nothing else tells"
+        help = "Warnings and errors in the log that no other alert covers, by level and source"
         self.lines = Counter("acme_manager_log_warnings", help, ["level", "caller"], registry=None)
         self._known: dict[tuple[str, str], Warned] = {}
 

@@ -131,7 +131,11 @@ class Search:
             while self.must_visit():  # noqa: ASYNC110 several things may end it
                 await trio.sleep(_MOMENT)
         if scope.cancelled_caught:
-            _log.warning("no member has sent its state; continuing", seconds=patience, address=self._node.address[0])
+            _log.warning(
+                "no other node has sent the cluster state in time; starting without it",
+                seconds=patience,
+                address=self._node.address[0],
+            )
 
     def must_visit(self) -> bool:
         """Return whether this node has yet to join another cluster. It begins to once it has looked for its own."""

@@ -105,7 +105,10 @@ class Ring(Cluster):
             _log.warning(
                 "FORCING A NEW CLUSTER: this node becomes the only voter; the others must be permanently gone",
                 name=self.name,
-                remedy="remove -ring.force-new-cluster from its flags now, so that its next start does not do it again",
+                remedy=(
+                    "remove -ring.force-new-cluster from this node's flags now, so that the next start does not "
+                    "force a new cluster again"
+                ),
             )
             core.force_new_cluster()
         self._storage = StorageWatch(self, fences)
@@ -176,7 +179,7 @@ class Ring(Cluster):
         """Raises InvalidRequest if it is not a valid stamp."""
         term, _, sequence = stamp.partition(".")
         if not (term.isascii() and term.isdigit() and sequence.isascii() and sequence.isdigit()):
-            raise InvalidRequest(f"'{stamp}' is not a stamp of the shared map")
+            raise InvalidRequest(f"'{stamp}' is not a valid cluster state version (TERM.SEQUENCE)")
         await self.replica.wait_for(Stamp(int(term), int(sequence)))
 
     @override
@@ -238,10 +241,13 @@ class Ring(Cluster):
             raise self.why_not()
         member = self.directory.get(name)
         if member is not None and member.status in {MemberStatus.ALIVE, MemberStatus.SUSPECT}:
-            raise Conflict(f"the member '{name}' is alive, or was just now; stop it first, and wait until it is down")
+            raise Conflict(
+                f"the node '{name}' is alive, or was moments ago, and can't be removed; stop it first, and wait until "
+                "it is shown as down"
+            )
         if member is None and name not in self.voters:
-            raise NotFound(f"there is no member '{name}' to forget")
-        _log.warning("member forgotten", member=name)
+            raise NotFound(f"the cluster has no node '{name}'; the Cluster page lists the node names")
+        _log.warning("node removed from the cluster by an administrator", member=name)
         self.election.forget(name)
         self.swim.perform(self.swim.core.forget(name, trio.current_time()))
         if member is not None:
@@ -331,7 +337,11 @@ class Ring(Cluster):
         if leader is not None and leader != self.name:
             return NotLeader(f"this node is not the leader; '{leader}' is", leader)
         if not self.ready.is_set():
-            return RingNotReady("this node has just started and has not received the state of the other nodes yet", 1.0)
+            return RingNotReady(
+                "this node has just started and has not received the state of the other nodes yet; try again in a "
+                "few seconds",
+                1.0,
+            )
         if (cut_off := self.cut_off()) is not None:
             outlook = self.election.outlook()
             return NoQuorum(f"{cut_off}; {outlook}") if outlook else cut_off
@@ -348,7 +358,9 @@ class Ring(Cluster):
         if not voters or len(here) >= majority(len(voters)):
             return None
         gone = ", ".join(name for name in voters if name not in here)
-        return NoQuorum(f"only {len(here)} of {len(voters)} voters can be reached; unreachable: {gone}")
+        return NoQuorum(
+            f"only {len(here)} of {len(voters)} voting nodes can be reached, which is no quorum; unreachable: {gone}"
+        )
 
     # --- events from membership
 
@@ -373,7 +385,11 @@ class Ring(Cluster):
         electorate = list(self.directory.electorate(self.storage.format(), self.storage.identity))
         outdated = {peer.name for peer in electorate if peer.outdated and peer.present}
         for name in outdated - self._outdated:
-            _log.warning("member can't read everything in storage, and must not lead: upgrade it", member=name)
+            _log.warning(
+                "a node runs a version that is too old for the storage format, and can't become leader; upgrade that "
+                "node",
+                member=name,
+            )
         self._outdated = outdated
         self.election.members_changed(electorate)
         self.storage.members_changed()
@@ -472,7 +488,9 @@ async def open_ring(
     )
     if registry is not None:
         registry.register(RingCollector(ring))
-    _log.info("ring opened", name=ring.name, address=join_host_port(*ring.address), seeds=len(settings.seeds))
+    _log.info(
+        "cluster gossip started", name=ring.name, address=join_host_port(*ring.address), seeds=len(settings.seeds)
+    )
     _warn_if_open(ring)
     async with background() as nursery:
         await ring.start(nursery)
@@ -492,10 +510,15 @@ def _warn_if_open(ring: Ring) -> None:
     if address.on_loopback:
         # Without an API URL it runs alone anyway.
         log = _log.warning if ring.settings.api_url and not address.chosen else _log.info
-        log("the ring listens on loopback only: no other host can join", address=ring.address[0])
+        log(
+            "cluster gossip listens on loopback only, so no other host can join; for a multi-node cluster, set "
+            "-ring.instance-addr",
+            address=ring.address[0],
+        )
     elif ring.is_open:
         _log.warning(
-            "THE RING IS NOT ENCRYPTED: anyone who can reach its port can read, change and stop everything in it",
+            "THE RING IS NOT ENCRYPTED: anyone who can reach the gossip port can read and change the cluster state, "
+            "and disrupt the cluster",
             address=join_host_port(*ring.address),
             remedy=runbook()["encryption"].advice,
         )

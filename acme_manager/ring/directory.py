@@ -92,7 +92,7 @@ def shown(
     if record is not None:
         found |= {"version": record.version, "health": record.health, "tokens": [record.token]}
         if member.status in _LIVE and (record.trouble or record.reads < format):
-            too_old = f"its program is too old for the records in storage: upgrade ACME Manager on {member.name}"
+            too_old = f"its version is too old for the storage format: upgrade ACME Manager on {member.name}"
             found["trouble"] = record.trouble or too_old
     if member.name == leader:
         found["tokens"] = [LEADER_TOKEN, *found["tokens"]]

@@ -54,7 +54,10 @@ class ElectionDriver:
         self.changed = trio.lowlevel.ParkingLot()  # for those who wait until the leader changes, also to none
         self._shown: Fence | None = None
         self._leaderless_since = trio.current_time()
-        self.unwritten = Told(_log, "fence record may not have been written")  # has the reason
+        self.unwritten = Told(
+            _log,
+            "can't confirm that the leader lock (fence record) was written to storage; check that storage is available",
+        )  # has the reason
         self._claims = False  # whether this node tries to take over without a majority
         self._confirming = trio.Lock()
         self._readings, self._confirmed = 0, 0  # by `confirm`: how many have begun, and which was the last to end
@@ -92,9 +95,15 @@ class ElectionDriver:
         if now - self._leaderless_since < after:
             return ""
         if self._node.swim.core.has_namesake and self._node.directory.peers():
-            return f"the others go on with another node of the name '{self._node.name}'"
+            return (
+                f"another node in the cluster already has the name '{self._node.name}'; give each node a unique "
+                "-ring.instance-id"
+            )
         if (leader := self._core.leads_elsewhere(now)) is not None:
-            return f"'{leader}' leads, as storage shows, but can't be reached from here"
+            return (
+                f"'{leader}' is the leader according to storage, but can't be reached from this node; check the "
+                "network between the nodes"
+            )
         return self._countdown(now)
 
     def _countdown(self, now: float) -> str:
@@ -102,7 +111,8 @@ class ElectionDriver:
         if left is None:
             return ""
         return (
-            f"no leader has answered for {now - self._leaderless_since:.0f} s; takes over in {left:.0f} s if none does"
+            f"no leader has answered for {now - self._leaderless_since:.0f} s; this node takes over in {left:.0f} s "
+            "unless one answers"
         )
 
     @contextmanager
@@ -121,7 +131,7 @@ class ElectionDriver:
             finally:
                 self._scopes.discard(scope)
         if scope.cancelled_caught:
-            raise NotLeader("leadership was lost during the operation", self.leader())
+            raise NotLeader("leadership was lost during the operation; try again", self.leader())
 
     async def whenever_leading(self, work: Callable[[int], Awaitable[object]]) -> None:
         """Run `work(term)` once in each term that this node leads, cancelled when the term ends. Never returns."""
@@ -147,7 +157,8 @@ class ElectionDriver:
                 self._confirmed, self._confirmed_at = number, began
         if self.trouble is not None:
             raise StorageUnavailable(
-                f"the fence record can't be read, so this node may no longer be the leader: {self.trouble}"
+                "the leader lock (fence record) can't be read from storage, so this node may no longer be the "
+                f"leader: {self.trouble}"
             )
         if self.term() is None:
             raise self._node.why_not()
@@ -182,7 +193,7 @@ class ElectionDriver:
         """After `resign`, note in the fence record that nobody leads: then the next node starts without the others."""
         while (write := self._core.vacate(*await self._fences.read())) is not None:
             if await self._fences.write(write.fence, write.expected) is Written.OK:
-                _log.info("leadership left vacant", term=write.fence.term)
+                _log.info("leadership released; no other node took over", term=write.fence.term)
                 return
             await trio.sleep(_AGAIN)  # a last write of the term was still on its way, or the read was late
 
@@ -224,7 +235,7 @@ class ElectionDriver:
         claims, self._claims = self._claims, fence.claimant == self._node.name
         if self._claims and not claims:
             _log.warning(
-                "no majority and no leader: this node takes over unless a leader objects",
+                "the cluster has no quorum and no leader; this node takes over unless a leader responds",
                 waits=self._countdown(trio.current_time()),
             )
 
@@ -250,7 +261,10 @@ class ElectionDriver:
             if self.trouble != str(error):
                 self.trouble = str(error)
                 if not isinstance(error, WrongStorage):  # which has been logged already
-                    _log.warning("fence record could not be read", error=self.trouble)
+                    _log.warning(
+                        "can't read the leader lock (fence record); no leader can be elected until storage is readable",
+                        error=self.trouble,
+                    )
             now = trio.current_time()
             if isinstance(error, WrongStorage) and self.term() is not None:  # there is no record that it could keep
                 self._perform(self._core.fence_read(None, 0, now))

@@ -48,7 +48,10 @@ class StoredFence:
             with trio.move_on_after(_PATIENCE), suppress(Unavailable):
                 kept = len(await self._storage.versions(self._key))
                 if kept >= _MANY:  # each write costs as much as there are
-                    told = "Vault keeps too many versions of secrets: lower max_versions"
+                    told = (
+                        "Vault keeps too many versions of each secret, which slows down writes; lower max_versions "
+                        "of the KV engine"
+                    )
                     _log.warning(told, key=self._key, kept=kept)
         return outcome
 

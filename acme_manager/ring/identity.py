@@ -158,17 +158,23 @@ class StorageView(msgspec.Struct, frozen=True, kw_only=True):
         """Return why this node must not use it, for everybody; empty if it may. It reads records up to that version."""
         if self.identity is not None and self.identity.format > reads:
             return (
-                f"storage has records of version {self.identity.format}, and this program reads only those up to "
-                f"version {reads}. Upgrade ACME Manager on this node"
+                f"storage has format version {self.identity.format}, but this release reads only up to version "
+                f"{reads}. Upgrade ACME Manager on this node"
             )
         if self.identity is not None and self.identity.restoring:
-            return "storage is being restored from a backup: wait, or run the same `restore` again if it was stopped"
+            return (
+                "storage is being restored from a backup: wait, or run the same `restore` command again if it was "
+                "interrupted"
+            )
         if self.standing not in {Standing.COPY, Standing.OTHER}:
             return ""
         here, there = _name(self.identity), _name(mark.identity if mark else None)
         if self.standing is Standing.OTHER and here == there:
-            return "storage.vault.token_prefix of this node is not the cluster's"
-        return f"the storage of this node ({here}) is {self.standing.value} ({there})"
+            return "storage.vault.token_prefix of this node differs from the cluster's; use the same value on all nodes"
+        return (
+            f"the storage of this node ({here}) is {self.standing.value} ({there}); check that all nodes have the "
+            "same storage settings"
+        )
 
 
 def _name(identity: StorageIdentity | None) -> str:

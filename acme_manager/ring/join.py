@@ -63,7 +63,7 @@ def parse_seed(text: str) -> Seed:
         host, port = split_server(text.removeprefix(SeedLookup.HOST), DEFAULT_PORT)
     except ValueError:
         remedy = "write ip:port, [v6]:port, host:port, dns+host:port or dnssrv+_x._tcp.zone"
-        raise ValueError(f"'{text}' can't be joined; {remedy}") from None
+        raise ValueError(f"'{text}' is not a valid node address; {remedy}") from None
     try:
         return Seed(SeedLookup.LITERAL, str(ipaddress.ip_address(host)), port)
     except ValueError:
@@ -130,7 +130,11 @@ class Resolver:
             except (OSError, UnicodeError, dns.exception.DNSException) as error:
                 told = str(error) or type(error).__name__
                 if seed.expected and self._failing.get(seed) != told:
-                    _log.warning("member to join could not be resolved", member=str(seed), error=told)
+                    _log.warning(
+                        "can't resolve the address of a node to join; check -ring.join-members and DNS",
+                        member=str(seed),
+                        error=told,
+                    )
                 self._failing[seed] = told
             else:
                 self._failing.pop(seed, None)
@@ -140,5 +144,8 @@ class Resolver:
                 for seed in seeds:
                     nursery.start_soon(look, seed)
         if scope.cancelled_caught:
-            _log.warning("some members to join could not be resolved in time", seconds=_PATIENCE)
+            _log.warning(
+                "resolving the addresses of the nodes to join timed out; continuing with the addresses found so far",
+                seconds=_PATIENCE,
+            )
         return [address for address in found if ipaddress.ip_address(address[0]).version == self._version]

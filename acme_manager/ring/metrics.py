@@ -19,7 +19,7 @@ from acme_manager.ports import Cluster
 
 _RING = "acme-manager"  # the value of the label `name`
 _LEADER, _FOLLOWER, _UNKNOWN = 1, 2, 0
-_STATE_BYTES = "Bytes about the shared map in full member states"
+_STATE_BYTES = "Bytes of replicated cluster state in full gossip state exchanges"
 
 
 class RingCollector(Collector):
@@ -39,12 +39,17 @@ class RingCollector(Collector):
 
     def _leadership(self, figures: Mapping[str, Any]) -> Iterator[Metric]:
         role = _LEADER if self._ring.leads() else _FOLLOWER if self._ring.leader() else _UNKNOWN
-        yield _gauge("node_role", "1: leader, 2: follower, 0: no leader is known", role)
+        yield _gauge("node_role", "Role of this node: 1 leader, 2 follower, 0 no leader is known", role)
         read_only = {_RING: role == _UNKNOWN}
-        yield _gauge("lifecycler_read_only", "1 while no leader is known to write to", read_only, "name")
-        yield _counter("ring_terms_begun", "Terms in which this node was the leader", figures["terms_begun"])
-        yield _counter("ring_terms_lost", "Terms of this node as the leader that have ended", figures["terms_lost"])
-        yield _gauge("ring_voters", "Number of voters", len(figures["voters"]))
+        yield _gauge(
+            "lifecycler_read_only",
+            "1 if this node knows no leader and is therefore read-only, otherwise 0",
+            read_only,
+            "name",
+        )
+        yield _counter("ring_terms_begun", "Times that this node became the leader", figures["terms_begun"])
+        yield _counter("ring_terms_lost", "Times that this node lost or gave up leadership", figures["terms_lost"])
+        yield _gauge("ring_voters", "Number of nodes that vote in leader elections", len(figures["voters"]))
 
 
 def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
@@ -53,33 +58,67 @@ def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
     tried, done = entries["writes_tried"], entries["writes_done"]
     dropped = queue["dropped"] + figures["membership"]["user_refused"]
     for name, help, value in (
-        ("cas_attempt", "Attempted writes to the shared map", tried),
-        ("cas_success", "Successful writes to the shared map", done),
-        ("cas_failure", "Refused writes to the shared map", tried - done),
-        ("messages_to_broadcast_dropped", "Messages dropped because they were too many or too long to gossip", dropped),
-        ("received_broadcasts", "Change packets received", entries["received"]),
-        ("received_broadcasts_bytes", "Bytes in change packets received", entries["received_bytes"]),
-        ("received_broadcasts_dropped", "Change packets dropped because there were too many", entries["dropped"]),
-        ("received_broadcasts_invalid", "Change packets that could not be decoded", entries["invalid"]),
-        ("state_pushes", "Full member states received", exchanges["states_received"]),
+        ("cas_attempt", "Attempted writes to the replicated cluster state", tried),
+        ("cas_success", "Successful writes to the replicated cluster state", done),
+        ("cas_failure", "Rejected writes to the replicated cluster state", tried - done),
+        (
+            "messages_to_broadcast_dropped",
+            "Gossip messages dropped because the queue was full or the message was too large",
+            dropped,
+        ),
+        ("received_broadcasts", "Gossip packets with state changes received", entries["received"]),
+        ("received_broadcasts_bytes", "Bytes received in gossip packets with state changes", entries["received_bytes"]),
+        (
+            "received_broadcasts_dropped",
+            "Gossip packets with state changes dropped because the queue was full",
+            entries["dropped"],
+        ),
+        (
+            "received_broadcasts_invalid",
+            "Gossip packets with state changes that could not be decoded",
+            entries["invalid"],
+        ),
+        ("state_pushes", "Full gossip state exchanges received from other nodes", exchanges["states_received"]),
         ("state_pushes_bytes", f"{_STATE_BYTES} received", exchanges["states_received_bytes"]),
-        ("state_pulls", "Full member states sent", exchanges["states_sent"]),
+        ("state_pulls", "Full gossip state exchanges sent to other nodes", exchanges["states_sent"]),
         ("state_pulls_bytes", f"{_STATE_BYTES} sent", exchanges["states_sent_bytes"]),
     ):
         yield _counter(client + name, help, value)
     for name, help, value in (
-        ("cluster_members_count", "Members that are alive or suspect", census["alive"] + census["suspect"]),
-        ("cluster_node_health_score", "Health score of this node; 0 is healthy", figures["health_score"]),
-        ("kv_store_count", "Keys in the shared map", sum(entries["keys"].values())),
-        ("pending_key_notifications", "Change packets that watchers have not been notified of", entries["waiting"]),
+        (
+            "cluster_members_count",
+            "Cluster members that are alive or suspected of being down",
+            census["alive"] + census["suspect"],
+        ),
+        (
+            "cluster_node_health_score",
+            "Gossip health score of this node; 0 is healthy, higher is worse",
+            figures["health_score"],
+        ),
+        ("kv_store_count", "Keys in the replicated cluster state", sum(entries["keys"].values())),
+        (
+            "pending_key_notifications",
+            "Received gossip packets with state changes that wait to be processed",
+            entries["waiting"],
+        ),
     ):
         yield _gauge(client + name, help, value)
     kinds, by_kind = Counter(entries["keys"]) + Counter(entries["tombstones"]), dict.fromkeys(entries["keys"], 0)
-    explained = "Keys in the shared map by the first part of their name, including deleted keys that are remembered"
+    explained = "Keys in the replicated cluster state by key prefix, including tombstones of deleted keys"
     yield _gauge("kv_keys", explained, kinds, "type")
     remembered, forgotten = by_kind | entries["tombstones"], by_kind | entries["tombstones_removed"]
-    yield _gauge(client + "kv_store_value_tombstones", "Deleted keys that are remembered", remembered, "key")
-    yield _counter(client + "kv_store_value_tombstones_removed", "Deleted keys that were forgotten", forgotten, "key")
+    yield _gauge(
+        client + "kv_store_value_tombstones",
+        "Tombstones of deleted keys in the replicated cluster state",
+        remembered,
+        "key",
+    )
+    yield _counter(
+        client + "kv_store_value_tombstones_removed",
+        "Tombstones of deleted keys that were purged from the replicated cluster state",
+        forgotten,
+        "key",
+    )
     waiting = client + "messages_in_broadcast_queue"
     yield _gauge(waiting, "Messages waiting to be gossiped", {"gossip": queue["length"]}, "queue")
     yield _gauge(f"{waiting}_bytes", "Bytes waiting to be gossiped", {"gossip": queue["bytes"]}, "queue")
@@ -87,25 +126,33 @@ def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
 
 def _transport(traffic: Mapping[str, int], refusals: Mapping[str, int]) -> Iterator[Metric]:
     for name, help, value in (
-        ("incoming_streams", "Connections accepted", traffic["streams_in"]),
-        ("outgoing_streams", "Connections made", traffic["streams_out"]),
-        ("outgoing_stream_errors", "Connections that could not be made", traffic["streams_unopened"]),
+        ("incoming_streams", "Incoming TCP connections", traffic["streams_in"]),
+        ("outgoing_streams", "Outgoing TCP connections", traffic["streams_out"]),
+        ("outgoing_stream_errors", "Outgoing TCP connections that failed", traffic["streams_unopened"]),
         (
             "received_bytes",
-            "Bytes in packets and connections received",
+            "Bytes received over UDP and TCP",
             traffic["bytes_in"] + traffic["stream_bytes_in"],
         ),
-        ("sent_bytes", "Bytes in packets and connections sent", traffic["bytes_out"] + traffic["stream_bytes_out"]),
-        ("packets_received", "Packets received", traffic["packets_in"]),
-        ("packets_received_bytes", "Bytes in packets received", traffic["bytes_in"]),
-        ("packets_received_errors", "Packets that could not be read", refusals["bad"] + refusals["unauthenticated"]),
-        ("packets_sent", "Packets sent", traffic["packets_out"]),
-        ("packets_sent_bytes", "Bytes in packets sent", traffic["bytes_out"]),
-        ("packets_sent_errors", "Packets that could not be sent", traffic["packet_errors"]),
-        ("packets_dropped", "Packets that could not be sent because there was no room", traffic["packets_dropped"]),
-        ("unknown_connections", "Connections that broke or could not be understood", traffic["streams_failed"]),
+        ("sent_bytes", "Bytes sent over UDP and TCP", traffic["bytes_out"] + traffic["stream_bytes_out"]),
+        ("packets_received", "UDP packets received", traffic["packets_in"]),
+        ("packets_received_bytes", "Bytes received in UDP packets", traffic["bytes_in"]),
+        (
+            "packets_received_errors",
+            "Received UDP packets that could not be read",
+            refusals["bad"] + refusals["unauthenticated"],
+        ),
+        ("packets_sent", "UDP packets sent", traffic["packets_out"]),
+        ("packets_sent_bytes", "Bytes sent in UDP packets", traffic["bytes_out"]),
+        ("packets_sent_errors", "UDP packets that could not be sent", traffic["packet_errors"]),
+        ("packets_dropped", "UDP packets dropped because the send buffer was full", traffic["packets_dropped"]),
+        (
+            "unknown_connections",
+            "Incoming TCP connections that broke or carried invalid data",
+            traffic["streams_failed"],
+        ),
     ):
-        yield _counter(f"memberlist_tcp_transport_{name}", f"{help} (packets are UDP)", value)
+        yield _counter(f"memberlist_tcp_transport_{name}", f"{help} (cluster gossip)", value)
 
 
 def _members(members: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
@@ -117,57 +164,103 @@ def _members(members: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
             key, at = (_RING, member["state"]), member["heartbeat"].timestamp()
             oldest[key] = min(at, oldest.get(key, at))
     tokens = sum(len(member["tokens"]) for member in members)
-    yield _gauge("ring_members", "Members by state", states, "name", "state")
+    yield _gauge("ring_members", "Cluster members by state", states, "name", "state")
     yield _gauge(
-        "ring_oldest_member_timestamp", "Oldest heartbeat among the members of a state", oldest, "name", "state"
+        "ring_oldest_member_timestamp",
+        "Unix time of the oldest heartbeat among the cluster members in each state",
+        oldest,
+        "name",
+        "state",
     )
-    yield _gauge("ring_tokens_total", "Tokens of all members", {_RING: tokens}, "name")
+    yield _gauge(
+        "ring_tokens_total", "Hash ring tokens of all cluster members (not API tokens)", {_RING: tokens}, "name"
+    )
 
 
 def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
     owned = {_RING: 1 + (figures["term"] is not None)}
-    yield _gauge("ring_member_tokens_owned", "Tokens of this node; the leader also has token 0", owned, "name")
-    yield _gauge("ring_member_tokens_to_own", "Tokens that this node should have", owned, "name")
-    yield _counter("ring_member_heartbeats", "Heartbeats of this node", {_RING: figures["heartbeats"]}, "name")
+    yield _gauge(
+        "ring_member_tokens_owned", "Hash ring tokens that this node owns: 2 on the leader, otherwise 1", owned, "name"
+    )
+    yield _gauge(
+        "ring_member_tokens_to_own",
+        "Hash ring tokens that this node should own: 2 on the leader, otherwise 1",
+        owned,
+        "name",
+    )
+    yield _counter("ring_member_heartbeats", "Cluster heartbeats of this node", {_RING: figures["heartbeats"]}, "name")
     refusals, entries, traffic = figures["refusals"], figures["map"], figures["traffic"]
     yield _gauge(
         "ring_unencrypted",
-        "1 if the ring reads plaintext although other hosts can reach it",
+        "1 if the gossip port accepts unencrypted traffic and other hosts can reach it, otherwise 0",
         figures["unencrypted_and_reachable"],
     )
     yield _gauge(
         "ring_storage_refused",
-        "1 if this node must not use its storage, because it is not the cluster's or its program is too old",
+        "1 if this node must not use its storage, because the storage belongs to another cluster or this node's "
+        "version is too old",
         figures["storage_refused"],
     )
     yield _gauge(
         "ring_strangers",
-        "Nodes of clusters with another storage that have the key of this ring",
+        "Nodes that share this cluster's gossip encryption key but use different storage",
         len(figures["strangers"]),
     )
     for metric, help, value in (
-        ("packets_unauthenticated", "Packets dropped because of a wrong key or label", refusals["unauthenticated"]),
-        ("packets_bad", "Packets and streams dropped because they could not be read", refusals["bad"]),
-        ("messages_unknown", "Messages dropped because their type is unknown", refusals["unknown"]),
-        ("streams_refused", "Connections closed because there were too many", traffic["streams_refused"]),
-        ("exchanges_failed", "Connections to members that failed", figures["exchanges"]["failed"]),
+        (
+            "packets_unauthenticated",
+            "Gossip packets dropped because of a wrong encryption key or cluster label",
+            refusals["unauthenticated"],
+        ),
+        ("packets_bad", "Gossip packets and connections dropped because they could not be read", refusals["bad"]),
+        ("messages_unknown", "Gossip messages dropped because their type is unknown", refusals["unknown"]),
+        (
+            "streams_refused",
+            "Incoming gossip connections closed because too many were open",
+            traffic["streams_refused"],
+        ),
+        ("exchanges_failed", "Gossip connections to other nodes that failed", figures["exchanges"]["failed"]),
         (
             "exchanges_dropped",
-            "Connections to members not made because too many were in progress",
+            "Gossip connections to other nodes skipped because too many were in progress",
             figures["exchanges"]["dropped"],
         ),
-        ("syncs", "Successful synchronisations of the shared map with another node", entries["syncs"]),
-        ("syncs_failed", "Failed synchronisations of the shared map", entries["syncs_failed"]),
+        ("syncs", "Successful synchronizations of the replicated cluster state with another node", entries["syncs"]),
+        (
+            "syncs_failed",
+            "Failed synchronizations of the replicated cluster state with another node",
+            entries["syncs_failed"],
+        ),
         (
             "entries_synced",
-            "Entries of the shared map received by synchronisation, not by gossip",
+            "Entries of the replicated cluster state received by synchronization instead of gossip",
             entries["entries_synced"],
         ),
-        ("probes_failed", "Members that did not answer a probe", figures["membership"]["probes_failed"]),
-        ("probes_by_tcp", "Members that answered a probe over TCP only", figures["membership"]["probes_by_tcp"]),
-        ("suspicions", "Members that this node has suspected", figures["membership"]["suspicions"]),
-        ("refutations", "Suspicions about this node that it has refuted", figures["membership"]["refutations"]),
-        ("pauses", "Times that this process was paused for longer than a probe", figures["membership"]["pauses"]),
+        (
+            "probes_failed",
+            "Gossip health probes that another node did not answer",
+            figures["membership"]["probes_failed"],
+        ),
+        (
+            "probes_by_tcp",
+            "Gossip health probes that another node answered over TCP only, which suggests that UDP is blocked",
+            figures["membership"]["probes_by_tcp"],
+        ),
+        (
+            "suspicions",
+            "Times that this node suspected another node of being down",
+            figures["membership"]["suspicions"],
+        ),
+        (
+            "refutations",
+            "Times that this node refuted another node's suspicion that it is down",
+            figures["membership"]["refutations"],
+        ),
+        (
+            "pauses",
+            "Times that this process was stalled for longer than a gossip health probe",
+            figures["membership"]["pauses"],
+        ),
     ):
         yield _counter(f"ring_{metric}", help, value)
 

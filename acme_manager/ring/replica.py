@@ -449,7 +449,11 @@ class Replica:
                 self._take_synced(changes)
         except (OSError, BadPacket, trio.TooSlowError) as error:
             self.tally.syncs_failed += 1
-            _log.info("sync failed", peer=peer.name, error=str(error) or "too slow")
+            _log.info(
+                "cluster state synchronization with another node failed; it will be retried",
+                peer=peer.name,
+                error=str(error) or "timed out",
+            )
             return False
         self.tally.syncs += 1
         self.synced.set()

@@ -154,7 +154,7 @@ def find_address(flags: Flags) -> RingAddress:
     given = flags.ring_memberlist
     bound = cast("Sequence[str]", given["bind-addr"])
     if len(bound) > 1:
-        raise wrong_flag(f"-{PREFIX}bind-addr", "give one address; 0.0.0.0 stands for all of IPv4")
+        raise wrong_flag(f"-{PREFIX}bind-addr", "specify only one address; 0.0.0.0 listens on all IPv4 addresses")
     told = str(given["advertise-addr"]) or flags.ring_instance_addr
     listen = bound[0] if bound else flags.ring_instance_addr
     for flag, text in ((PREFIX + "bind-addr", listen), (PREFIX + "advertise-addr", told)):

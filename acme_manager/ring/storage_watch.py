@@ -182,14 +182,19 @@ class StorageWatch:
         """
         await self._look()
         if self.trouble is None:
-            raise Conflict(f"the storage of this node, {self._records.place}, is the cluster's already")
+            raise Conflict(
+                f"nothing to accept: the storage of this node, {self._records.place}, is already the cluster's storage"
+            )
         while self._leads():  # noqa: ASYNC110 no longer than until the fence record is read again
             await trio.sleep(0.1)
         with trio.move_on_after(self._lease.lease):
             while self._node.election.leader() is None:  # noqa: ASYNC110 it may take a while to hear from one
                 await trio.sleep(0.1)
         if (leader := self._node.election.leader()) is not None:
-            raise Conflict(f"'{leader}' leads the cluster with the other storage: stop all nodes that use it first")
+            raise Conflict(
+                f"'{leader}' still leads the cluster with the other storage: first stop all nodes that use the other "
+                "storage"
+            )
         cut_off = self._node.cut_off(MemberStatus.LEFT)
         if cut_off is not None and not self._node.settings.force_new_cluster:
             raise cut_off  # there may be a leader that this node does not know
@@ -257,7 +262,7 @@ class StorageWatch:
 
     async def run(self) -> None:
         """Look at storage now and then, and as the leader keep the identity record up to date, forever."""
-        told = Told(_log, "identity of storage could not be checked")
+        told = Told(_log, "can't verify that this node uses the cluster's storage; retrying")
         with self._node.replica.watch(_MARK_KEY, self._mark_changed):
             await self._node.ready.wait()
             mark = self.mark
@@ -338,7 +343,10 @@ class StorageWatch:
                 await self._read_fence()  # after which nothing that the leader has written is missing
                 found = await self._compare()
             if found.behind and not self.view.behind:
-                _log.warning("storage went back to an older state", storage=self._records.place)
+                _log.warning(
+                    "storage went back to an older state, probably through a snapshot restore",
+                    storage=self._records.place,
+                )
             self._become(found)
             self._judge()
             self._doubt = ""
@@ -353,8 +361,10 @@ class StorageWatch:
         except StorageDenied:  # a policy that names each record; then the fence record must do
             identity, version = None, 0
         except ValueError as error:
-            remedy = "`vault kv delete` it (.acme-manager/identity in certificate_prefix): the leader writes it again"
-            raise StorageUnavailable(f"the identity record is damaged ({error}); {remedy}") from error
+            remedy = (
+                "delete .acme-manager/identity below certificate_prefix with `vault kv delete`; the leader recreates it"
+            )
+            raise StorageUnavailable(f"the storage identity record is damaged ({error}); {remedy}") from error
         if identity is None:
             fence, _ = await self._read_fence()
         if version != self.view.version:  # another leader may have replaced what this one has changed
@@ -381,7 +391,7 @@ class StorageWatch:
         text = self.view.why_not(mark, self._reads)
         if text and text != str(self.trouble):
             _log.error(
-                "this node can't lead the cluster, or write",
+                "this node can't become leader or write to storage until its storage problem is fixed",
                 error=text,
                 storage=self._records.place,
                 storage_of_cluster=mark.place if mark else "",

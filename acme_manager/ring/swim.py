@@ -149,7 +149,7 @@ class Swim:
         key = f"{refused.name} {refused.reason}"
         if not self._said.get(key):
             self._said.put(key, True)
-            _log.warning("claim about a member refused", member=refused.name, reason=refused.reason)
+            _log.warning("ignoring a gossip announcement about a node", member=refused.name, reason=refused.reason)
 
     # --- TCP exchanges
 
@@ -172,7 +172,12 @@ class Swim:
                         await self._wire.ask(effect.to, User(effect.payload))
         except (OSError, BadPacket, trio.TooSlowError) as error:
             self.exchanges.failed += 1
-            _log.debug("exchange failed", peer=effect.to[0], member=effect.name, error=str(error) or "too slow")
+            _log.debug(
+                "gossip exchange with another node failed",
+                peer=effect.to[0],
+                member=effect.name,
+                error=str(error) or "timed out",
+            )
         finally:
             self._under_way -= 1
             if isinstance(effect, StartPushPull):
@@ -193,8 +198,13 @@ class Swim:
                 self._note(effect.to, trio.current_time())
                 self.perform(self.core.stream_pong(effect.sequence, trio.current_time()))
                 if self.core.by_stream(effect.name) == _BLOCKED:
-                    remedy = f"open port {effect.to[1]} between both hosts for UDP, too, in both directions"
-                    _log.error("member answers over TCP only", member=effect.name, address=effect.to[0], remedy=remedy)
+                    remedy = f"open UDP port {effect.to[1]} between both hosts, in both directions"
+                    _log.error(
+                        "another node answers over TCP only, so UDP is probably blocked",
+                        member=effect.name,
+                        address=effect.to[0],
+                        remedy=remedy,
+                    )
 
     async def _answer(self, question: StreamMessage, peer: Address, reply: Reply) -> None:
         match question:

@@ -67,7 +67,9 @@ class Reception:
                 self._traffic.streams_failed += 1
         except Exception as error:  # noqa: BLE001 whatever a peer causes must end with its connection
             self._traffic.streams_failed += 1
-            _log.info("ring connection failed", peer=peer[0], error=str(error) or type(error).__name__)
+            _log.info(
+                "gossip connection from another node failed", peer=peer[0], error=str(error) or type(error).__name__
+            )
         finally:
             self._open -= 1
             await trio.aclose_forcefully(stream)
@@ -183,10 +185,12 @@ def _enlarge(udp: socket.socket) -> None:
     granted = udp.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2  # Linux doubles it for its own bookkeeping
     say = _log.warning if granted < _RECEIVE_BUFFER // 2 else _log.debug
     say(
-        "ring receive buffer",
+        "size of the UDP receive buffer for cluster gossip",
         granted=granted,
         asked=_RECEIVE_BUFFER,
-        hint="limited by sysctl net.core.rmem_max; bursts beyond it are lost" if granted < _RECEIVE_BUFFER else "",
+        hint="raise sysctl net.core.rmem_max; otherwise bursts of gossip packets are lost"
+        if granted < _RECEIVE_BUFFER
+        else "",
     )
 
 

@@ -26,8 +26,8 @@ _log = structlog.get_logger(__name__)
 Answer = Mapping[str, Any]
 _CATCHING_UP = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6)  # seconds; a standby is usually behind for some milliseconds
 _SHUT_OUT = (
-    "If it has them for this engine, check token_policies and token_bound_cidrs of the AppRole, and "
-    "storage.vault.secret_engine: Vault denies everything there"
+    "Vault denies all access to this engine. If the policy is correct, check token_policies and token_bound_cidrs of "
+    "the AppRole, and storage.vault.secret_engine"
 )
 _URGENT = 0.5  # seconds, at most, until the next attempt at a request on which leadership depends
 _DENIED_FOR = 600.0  # seconds
@@ -134,7 +134,7 @@ class VaultClient:
                 if refusal.status != 403:
                     raise
             if self._login.uses:
-                why = "other requests have used up the token, or it lacks this right"
+                why = "the Vault token has reached its use limit, or lacks this permission"
                 raise ErrorResponse(503, [f"{why}. {runbook()['token uses'].advice}"], {})
             self._login.note_denied()
             self._denied = trio.current_time(), need
@@ -145,9 +145,9 @@ class VaultClient:
         """Return the parts `rights` and `token uses` of `/ready`, each only if somebody has to do something."""
         found = dict[str, str | None]()
         if self._login.uses:
-            found["token uses"] = f"each allows {self._login.uses}"
+            found["token uses"] = f"each Vault token allows only {self._login.uses} requests"
         if self._denied is not None and await self._is_denied(*self._denied):
-            found["rights"] = f"it denies {self._denied[1]}"
+            found["rights"] = f"storage denies {self._denied[1]}"
         else:
             self._denied = None
         return found
@@ -199,13 +199,13 @@ class VaultClient:
             what = f"KV version {version}" if kind in {"kv", "generic"} else f"of type '{kind}'"
             raise StorageUnavailable(
                 f"the engine at storage.vault.secret_engine ('{self._engine}') is {what}, but must be KV version 2: "
-                "name another one there, and restart"
+                "set it to a KV version 2 engine, and restart the server"
             )
         if self.config.namespace:
             health = await self._transport.look("sys/health?standbyok=true")
             version = str(health.get("version"))  # in which old ones show their edition; OpenBao began with 2
             if health.get("enterprise") is False or (version.startswith("1.") and "+ent" not in version):
-                told = "this Vault has no namespaces: the one that is set changes nothing"
+                told = "this Vault edition has no namespaces, so the configured namespace has no effect"
                 _log.warning(told, set=self.config.namespace)
         self._ask_engine_at = math.inf
 
@@ -366,7 +366,9 @@ class Quota:
 
     def _refused(self, refusal: ErrorResponse, config: VaultConfig) -> None:
         if not self.is_short:
-            _log.warning("requests to storage wait, since a quota is used up", reason=str(refusal))
+            _log.warning(
+                "requests to storage are delayed, because a Vault rate limit quota is exceeded", reason=str(refusal)
+            )
         now = trio.current_time()
         self._refusal = refusal.status, refusal.errors, refusal.body, refusal.retry_after
         self._refused_at, self._most = now, 1

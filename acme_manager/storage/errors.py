@@ -146,7 +146,9 @@ def is_limited(error: Exception) -> bool:
 
 def too_large(error: ErrorResponse, need: Need) -> RecordTooLarge:
     """Translate a refusal that has a `limit`."""
-    return RecordTooLarge(f"{error.whose} refuses the record at {need.path}: it exceeds {error.limit} ({error})")
+    return RecordTooLarge(
+        f"{error.whose} refuses the record at {need.path}: it exceeds {error.limit}; raise that limit ({error})"
+    )
 
 
 def in_our_words(error: NoResponse | ErrorResponse, need: Need) -> StorageUnavailable | StorageDenied:
@@ -155,15 +157,18 @@ def in_our_words(error: NoResponse | ErrorResponse, need: Need) -> StorageUnavai
         return StorageUnavailable(f"{error.whose} is unavailable: it {error.what}")
     if error.sealed:
         if error.whose != "Vault":
-            return StorageUnavailable("this node's storage has not joined that of the other nodes yet")
+            return StorageUnavailable(
+                "this node's embedded storage has not joined the storage cluster yet; see 'acme-manager-server "
+                "storage status'"
+            )
         part = f"the namespace '{error.namespace}'" if error.namespace else f"the namespace of {need.path}"
         alone = any("namespace is sealed" in reason for reason in error.errors)
         return StorageUnavailable(f"{part if alone else 'Vault'} is sealed; unseal it")
     if error.disk_full:
-        return StorageUnavailable("the disk of the storage is full: nothing can be written until it has space")
+        return StorageUnavailable("the disk of the storage is full: nothing can be written until you free up space")
     if error.status in {401, 403}:
         return StorageDenied(
-            f"Vault denies {need}. The AppRole's policy needs all rules of {shipped('vault-policy.hcl')}"
+            f"Vault denies {need}. Add all rules of {shipped('vault-policy.hcl')} to the AppRole's policy"
             if error.whose == "Vault"
             else f"Embedded storage denies {need}"
         )
@@ -173,6 +178,6 @@ def in_our_words(error: NoResponse | ErrorResponse, need: Need) -> StorageUnavai
             f"Vault has nothing at {need.path}: {'; '.join(error.errors)}. "
             f"Is a KV version 2 engine mounted at storage.vault.secret_engine ('{engine}')?"
         )
-    hidden = ". Its own log says why; often its audit log can't be written, as on a full disk"
+    hidden = ". See Vault's own log for the cause; often its audit log can't be written because a disk is full"
     more = hidden if error.whose == "Vault" and "internal error" in str(error) else ""
     return StorageUnavailable(f"{error.whose} refused {need}: {error}{more}", retry_after=wait_after(error, 5.0))

@@ -111,7 +111,10 @@ class Login:
                 wait = max(refusal.until - now if refusal else self._config.pauses.after(failures), _SHORTEST)
                 again = round(wait, 3)
                 _log.warning(
-                    "login at storage or its renewal failed", url=self._config.url, reason=error, retry_in=again
+                    "can't log in to storage or renew the login; retrying",
+                    url=self._config.url,
+                    reason=error,
+                    retry_in=again,
                 )
                 with trio.move_on_after(min(wait, _REMINDER) if refusal else wait):
                     await self._lease_changed.park()  # other credentials may work before
@@ -190,7 +193,7 @@ class Login:
         try:
             await self._transport.run(Token(self._transport.adapter_for(token)).revoke_self, abandon=True)
         except (NoResponse, ErrorResponse) as error:
-            _log.info("token of storage was not revoked", reason=str(error))
+            _log.info("can't revoke an unused storage token; it stays valid until it expires", reason=str(error))
 
     async def _log_in(self, instead_of: str | None) -> str:
         """Get a token, unless another task has just got one or failed to."""
@@ -263,10 +266,14 @@ class Login:
         self._role = granted.role
         self._lease = granted.lease or math.inf  # 0 means that the token does not expire
         self._plan_renewal(self._lease)
-        _log.info("logged in at storage", lease_seconds=self._lease)
+        _log.info("logged in to storage", lease_seconds=self._lease)
         if granted.uses and not self.uses:
             remedy = runbook()["token uses"].advice
-            _log.warning("each login at storage allows only a few requests", requests=granted.uses, remedy=remedy)
+            _log.warning(
+                "the storage token allows only a few requests per login (token_num_uses)",
+                requests=granted.uses,
+                remedy=remedy,
+            )
         self.uses = granted.uses
 
     async def _renew(self) -> None:
@@ -277,7 +284,7 @@ class Login:
         except (NoResponse, ErrorResponse) as error:
             if may_pass(error):
                 raise in_our_words(error, Need("update", "auth/token/renew-self")) from error
-            _log.info("token of storage can't be renewed", reason=str(error))
+            _log.info("the storage token can't be renewed; logging in again", reason=str(error))
             lease = 0.0
         if lease < self._lease:
             await self._log_in(token)
@@ -399,18 +406,18 @@ def _explained(error: ErrorResponse, config: VaultConfig) -> str:
     namespace = f"the namespace ({config.namespace or 'none'}, read at each start)"
     said = f"{error.whose} rejects the AppRole login at {login_path(config)}: {error}"
     if config.socket is not None:
-        return f"{said}. It follows from the storage secret, which must be the same on all nodes"
+        return f"{said}. The login is derived from the storage secret: check that all nodes have the same secret"
     if error.status == 403:
         return (
-            f"{said}. It may have locked the role ID after several refused logins, also of other nodes: by default for "
-            "15 minutes, and correct credentials are refused until then. To end that: vault write -f "
+            f"{said}. Vault may have locked the role ID after several failed logins from any node; it then rejects "
+            "even correct credentials, by default for 15 minutes. To unlock it: vault write -f "
             "sys/locked-users/ACCESSOR/unlock/ROLE_ID, with the accessor from vault auth list. Otherwise, check "
             f"mount_path and {namespace}"
         )
     if "wrapping token is not valid" in str(error):
         return (
-            f"{said}. A wrapping token works once: each start needs a new one in secret_id. If this one was new, "
-            "somebody else may have used it: then destroy its secret ID"
+            f"{said}. A wrapping token works once: put a new one in secret_id before each start. If this token was "
+            "new, someone else may have used it: destroy its secret ID"
         )
     if config.secret_id.startswith(_WRAPPING_TOKENS) and not config.secret_id_response_wrapping_path:
         page = manual("vault.md")
@@ -418,8 +425,8 @@ def _explained(error: ErrorResponse, config: VaultConfig) -> str:
     if _COUNTED not in str(error):
         return said
     return (
-        f"{said}. Check role_id, secret_id and mount_path of storage.vault, {namespace}, "
-        "and whether the secret ID has expired or is used up, as it soon is if the role has token_num_uses"
+        f"{said}. Check role_id, secret_id and mount_path of storage.vault, {namespace}, and whether the secret ID "
+        "has expired or is used up (token_num_uses on the role uses it up quickly)"
     )
 
 
@@ -447,7 +454,12 @@ class KeptRefusal(msgspec.Struct, frozen=True, kw_only=True):
             with replacement(file) as new:
                 new.write(msgspec.json.encode(msgspec.structs.replace(self, mark=self._mark(credentials))))
         except OSError as error:
-            _log.warning("a refused login can't be noted for the next start", file=str(file), error=str(error))
+            _log.warning(
+                "can't save a rejected Vault login to disk; after a restart, the same credentials are tried again "
+                "immediately",
+                file=str(file),
+                error=str(error),
+            )
 
     def _mark(self, credentials: Sequence[str]) -> str:
         return hashlib.blake2b(msgspec.json.encode(credentials), salt=self.salt.encode(), digest_size=2).hexdigest()

@@ -57,7 +57,7 @@ class StorageMetrics:
         self.retries = counter("request_retries", "Requests to Vault that were retried after a temporary failure.")
         told = "Records that Vault refused because they exceed one of its limits."
         self.too_large = counter("records_too_large", told)
-        told = "Records written that Vault will delete by itself (delete_version_after)."
+        told = "Records written that Vault will delete automatically (delete_version_after)."
         self.expiring = counter("expiring_records", told)
 
     @contextmanager

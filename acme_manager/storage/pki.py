@@ -54,7 +54,9 @@ class PkiEngine:
             )
         except StorageDenied as error:
             page = manual("client-certificates.md")
-            raise AccountRefused(f"storage denies {need}: see {page}") from error
+            raise AccountRefused(
+                f"storage denies {need}; add this permission to the server's Vault policy, as described in {page}"
+            ) from error
         except ErrorResponse as refusal:
             error_class = PrivateCaFault if _is_fault_of_engine(refusal) else IssuanceFailed
             raise error_class(f"{refusal.whose} refuses {need}: {_explanation(refusal)}") from refusal
@@ -79,4 +81,4 @@ def _explanation(refusal: ErrorResponse) -> str:
     """Return the engine's reasons in one line. `refusal.errors` are too short for the advice that some end with."""
     reasons = refusal.body.get("errors") or refusal.errors
     text = "; ".join(" ".join(_ERROR_LIST.sub("", str(reason)).split()) for reason in reasons)
-    return shortened(text, MAX_EXPLANATION_CHARACTERS) or "there is nothing"
+    return shortened(text, MAX_EXPLANATION_CHARACTERS) or "not found"

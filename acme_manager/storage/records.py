@@ -52,7 +52,11 @@ class Records(Generic[T]):
         try:
             return msgspec.convert(found.value, read) if isinstance(read, type) else read(found.value), found.version
         except ValueError as error:  # written by another version, or edited by hand
-            _log.error("record in storage can't be read, ignored", key=path, error=str(error))
+            _log.error(
+                "skipping a record in storage that can't be read; it was edited manually or written by another version",
+                key=path,
+                error=str(error),
+            )
             return None, found.version
 
     async def put(self, record: T, *names: str | CertificateId, expected: int | None = None) -> int:

@@ -40,7 +40,10 @@ _LEADERLESS = b"active cluster node not found"  # what a standby says with statu
 _MOST_REDIRECTS = 3  # the active node may change meanwhile
 _IDLE = 30.0  # seconds after which an idle connection is no longer used
 _PHASES = 4  # of a request, each limited by the timeout: connecting, sending, response head, response body
-_ROOTS = "; if your CA or a proxy has made it, add its issuer's to storage.vault.ca_file, or set that and restart"
+_ROOTS = (
+    "; for a private CA or a TLS proxy, add its root certificate to storage.vault.ca_file (restart if you set that "
+    "for the first time)"
+)
 _EXTRA_SECONDS = "acme_manager.extra_seconds"  # an extension of requests
 _LARGEST = 128 * 1024 * 1024  # bytes of a response: four times the largest request that Vault accepts by default
 
@@ -164,7 +167,7 @@ class VaultTransport:
                         if not self.seen.may_ask_again(refusal):
                             raise
                     request, redirects = draft(), 0
-                raise NoResponse("redirects again and again; it may have no active node", self._server)
+                raise NoResponse("redirects too many times; it may have no active node", self._server)
 
     @contextmanager
     def _told(self, *, abandon: bool) -> Iterator[trio.CancelScope]:
@@ -213,10 +216,15 @@ class VaultTransport:
 def _read(answer: httpx.Response, content: bytes) -> dict[str, Any]:
     body, status = from_json(content) if content else {}, answer.status_code
     if status in _OF_GATEWAYS and not (body and isinstance(body, dict)):
-        raise ErrorResponse(status, ["a load balancer or proxy answers, and reaches no server that works"], {})
+        raise ErrorResponse(
+            status, ["a load balancer or proxy answered, but it can't reach a working Vault server"], {}
+        )
     if not isinstance(body, dict):
         if 400 <= status < 500 and status not in _ALIKE:
-            refused = f"the response with status {status} is not JSON; is this Vault, or a proxy that refuses the way?"
+            refused = (
+                f"the response with status {status} is not JSON; check that the URL points to Vault, and that no "
+                "proxy blocks the request"
+            )
             raise ErrorResponse(502, [refused], {})  # not our credentials, nor our policy
         raise ErrorResponse(status if status >= 400 else 502, ["the response is not JSON; is this Vault?"], {})
     if status >= 400:
@@ -236,7 +244,7 @@ def _plain(error: Exception, roots: str = "") -> str:
         return f"has a TLS certificate that is not trusted ({why}){remedy_for(untrusted, roots)}"
     tls = next((cause for cause in causes(error) if isinstance(cause, ssl.SSLError)), None)
     if any(isinstance(cause, FileNotFoundError) for cause in causes(error)):  # the socket of embedded storage
-        return "does not run: the server starts it"
+        return "is not running; start the ACME Manager server, which starts it"
     match error:
         case _ if tls is not None:
             return f"can't be trusted: TLS failed ({tls})"
@@ -352,7 +360,11 @@ class ActiveNode:
         if answered:
             self._reached.add(self._address)
         elif self._address not in {self._url, *self._reached}:
-            _log.warning("this OpenBao may answer reads late: update it to 2.7", unreachable=self._address)
+            _log.warning(
+                "can't reach the active OpenBao node directly, so reads may return outdated data; upgrade OpenBao to "
+                "2.7",
+                unreachable=self._address,
+            )
             self._address, self._until = self._url, trio.current_time() + _OTHERWISE
 
     async def _find(self) -> str:

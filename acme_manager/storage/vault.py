@@ -274,7 +274,7 @@ class VaultStorage(Storage):
                 why = None
             except StorageUnavailable as error:
                 why = None if is_limited(error) else str(error)
-        return why and f"{whose(self._config.url)} answers reads, but no writes: {why}"
+        return why and f"{whose(self._config.url)} answers reads, but not writes: {why}"
 
     async def _touch(self, *, once: bool = False, urgent: bool = False) -> None:
         """Write the metadata of the fence record as they are: destroy a version that never exists.
@@ -293,7 +293,11 @@ class VaultStorage(Storage):
             self._untouchable = self._transport.adapter.token or ""  # each refusal would cost a login
             if not self._untouchable:
                 raise
-            _log.warning("it can't be checked whether storage can be written", reason=error)
+            _log.warning(
+                "can't check whether storage is writable, because the Vault policy denies the test request; add the "
+                "missing permission",
+                reason=error,
+            )
         except ErrorResponse as refusal:
             raise in_our_words(refusal, need) from refusal
         else:
@@ -350,8 +354,8 @@ def _field(answer: Answer, need: Need, name: str) -> Any:
         return answer["data"][name]
     except (KeyError, TypeError) as error:
         raise StorageUnavailable(
-            f"Vault's response at {need.path} is not from a KV version 2 engine; "
-            "name one in storage.vault.secret_engine, and restart"
+            f"Vault's response at {need.path} is not from a KV version 2 engine; set storage.vault.secret_engine to "
+            "such an engine, and restart the server"
         ) from error
 
 
@@ -407,7 +411,12 @@ class DeletionNotices:
             return
         if not self._told:
             remedy = runbook()["deletions"].advice
-            _log.warning("vault will delete records by itself", path=path, deletion_time=deletion_time, remedy=remedy)
+            _log.warning(
+                "Vault will delete ACME Manager's records automatically (delete_version_after is set)",
+                path=path,
+                deletion_time=deletion_time,
+                remedy=remedy,
+            )
         self._told, self._at = f"{path} on {deletion_time.partition('T')[0]}", trio.current_time()
         self._counter.inc()
 

@@ -227,7 +227,7 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
             await site.bao.api("POST", record, {"data": {"owner": "alice"}})
             versions = {"issuer": "pebble", "domain": "www.example.test", "versions": "true"}
             (await api.get("/api/v1/certificate/metadata", params=versions)).raise_for_status()
-            unread = "record in storage can't be read, ignored"
+            unread = "skipping a record in storage that can't be read"
             said = await says(entry_of("log").about("node", unread))
             assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in said
             assert f"\n{unread}\n" in said

@@ -155,7 +155,7 @@ async def test_a_response_arrives_in_any_pieces_and_whole_or_not_at_all(
 async def test_a_chunk_that_is_longer_than_it_says_is_refused() -> None:
     answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcdef\r\n0\r\n\r\n"
     async with saying(answer) as url, connections({}) as client:
-        with pytest.raises(httpx.RemoteProtocolError, match="longer than it says"):
+        with pytest.raises(httpx.RemoteProtocolError, match="longer than its declared size"):
             await client.get(url)
 
 

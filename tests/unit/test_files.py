@@ -68,7 +68,7 @@ def test_a_link_stays_and_the_file_that_it_leads_to_is_replaced(tmp_path: Path) 
 def test_a_pipe_stays_and_gets_the_content_if_that_is_whole(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    with pytest.raises(OSError, match="nobody reads from this pipe"):
+    with pytest.raises(OSError, match="no process is reading from this pipe"):
         replace_text(pipe, "whole")
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
     with suppress(ValueError), replacement(pipe) as new:

@@ -78,7 +78,7 @@ async def ask(
 async def test_a_password_that_the_proxy_refuses_is_sent_once_whoever_needs_it_and_again_after_an_hour() -> None:
     async with company() as proxy:
         said = await ask(proxy.variable())
-        assert said.startswith(f"final: HTTPS_PROXY specifies the proxy localhost:{proxy.port}, which refuses the user")
+        assert said.startswith(f"final: HTTPS_PROXY specifies the proxy localhost:{proxy.port}, which rejects the user")
         assert await ask(proxy.variable(), "https://vault.example") == said
         assert await ask(proxy.variable(), "http://vault.example") == said.replace("HTTPS_PROXY", "http_proxy")
         assert proxy.passwords == 1
@@ -101,7 +101,7 @@ async def test_many_connections_at_once_send_a_wrong_password_once() -> None:
 async def test_a_proxy_without_tunnels_is_asked_once_as_well() -> None:
     async with company() as proxy:
         for _ in range(2):
-            assert "refuses the user name and password" in await ask(proxy.variable(), "http://vault.example")
+            assert "rejects the user name and password" in await ask(proxy.variable(), "http://vault.example")
         assert proxy.passwords == 1
 
 
@@ -109,8 +109,8 @@ async def test_a_proxy_without_tunnels_is_asked_once_as_well() -> None:
     ("status", "told"),
     [
         (WRONG, "final: {}, which requires a user name and password (407 Proxy Authentication Required)"),
-        ("403 No <b>way</b>", "final: {}, which refuses the way to ca.example:443 (403 Forbidden): have it allowed"),
-        ("499 Odd", "final: {}, which refuses the way to ca.example:443 (499): have it allowed"),
+        ("403 No <b>way</b>", "final: {}, which denies access to ca.example:443 (403 Forbidden): allow this"),
+        ("499 Odd", "final: {}, which denies access to ca.example:443 (499): allow this"),
         ("502 Bad Gateway", "passing: {}, which can't reach ca.example:443 (502 Bad Gateway); list ca.example in NO"),
     ],
 )
@@ -155,7 +155,7 @@ async def test_a_proxy_that_speaks_tls_is_trusted_with_the_roots_of_the_connecti
         said = await ask(environ)
         assert "whose TLS certificate is not trusted (unable to get local issuer certificate); add its issuer's" in said
         ca.configure_trust(trusting)
-        assert "which refuses the way to ca.example:443" in await ask(environ, tls=trusting)
+        assert "which denies access to ca.example:443" in await ask(environ, tls=trusting)
 
 
 @pytest.mark.parametrize("whose", ["the system's", "the connection's"])
@@ -174,7 +174,7 @@ async def test_a_proxy_s_new_ca_is_trusted_without_a_restart_once_its_root_is_in
             with pytest.raises(httpx.ProxyError, match="is not trusted"):
                 await client.get("https://ca.example")
             replace_text(roots, ca.cert_pem.bytes().decode())
-            with pytest.raises(httpx.ProxyError, match="refuses the way"):
+            with pytest.raises(httpx.ProxyError, match="denies access"):
                 await client.get("https://ca.example")
 
 

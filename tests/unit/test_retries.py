@@ -25,6 +25,6 @@ def test_a_trouble_is_told_when_its_reason_changes_and_once_it_is_over() -> None
     assert [(line["log_level"], line["event"], str(line.get("error"))) for line in lines] == [
         ("warning", "not read", "no route"),
         ("warning", "not read", "denied"),
-        ("info", "works again", "None"),
+        ("info", "recovered from an earlier failure", "None"),
         ("warning", "not read", "denied"),
     ]

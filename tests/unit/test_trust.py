@@ -113,7 +113,7 @@ def test_a_file_with_roots_counts_from_the_next_connection_after_its_replacement
     replace_text(roots, "no certificate")
     with capture_logs() as log:
         assert shake_hands(server, kept, "localhost")
-    assert [one["event"] for one in log] == ["file with roots can't be read, only those from before are trusted"]
+    assert [one["event"].partition(";")[0] for one in log] == ["can't read the changed CA bundle"]
     replace_text(roots, other)
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(server, kept, "localhost")

@@ -86,7 +86,11 @@ class MemberRules:
             self._turn_away(_as_member(claim, known), now)
         elif known is not None and known.address != claim.address and not self._may_move(known, now):
             both = " and ".join(join_host_port(*one) for one in (known.address, claim.address))
-            self._refuse(claim.node, f"conflicting address: {both} have this name", source)
+            self._refuse(
+                claim.node,
+                f"conflicting address: {both} have this name; give each node a unique -ring.instance-id",
+                source,
+            )
         elif claim.node == common.name:
             self._alive_ourselves(claim, source)
         elif claim.incarnation > (known.incarnation if known else 0):

@@ -89,7 +89,9 @@ def encode_meta(api_url: str, origin: ClusterOrigin = UNKNOWN) -> bytes:
     if len(meta) > LIMIT:
         meta = _MARK + _encoder.encode(fields)
     if len(meta) > LIMIT:
-        raise ValueError(f"the URL of the API is too long to be announced to other nodes: {len(api_url)} bytes")
+        raise ValueError(
+            f"the URL of the API is too long to be announced to other nodes: {len(api_url)} bytes; use a shorter URL"
+        )
     return meta
 
 

@@ -249,4 +249,4 @@ class Watchers:
         try:
             changed(key, value)
         except Exception:  # noqa: BLE001 see above
-            _log.exception("a watcher of the shared map failed", key=key)
+            _log.exception("internal error while processing a change of the cluster state", key=key)

@@ -71,7 +71,7 @@ async def read_state(keeper: Keeper) -> RaftState:
     try:
         return msgspec.convert((await keeper.call("GET", _STATE)).get("data"), RaftState)
     except msgspec.ValidationError as error:  # a leader that has just been elected knows nothing yet
-        raise NoResponse(f"has no state of the cluster: {error}") from None
+        raise NoResponse(f"has not reported the storage cluster's state yet: {error}") from None
 
 
 async def look_after(
@@ -108,10 +108,10 @@ class _Care:
             try:
                 found = await (self._go_by(state) if state else self._ask_around())
             except (NoResponse, ErrorResponse) as error:
-                _log.warning("the storage of the cluster could not be looked after", error=str(error), told="storage")
+                _log.warning("storage cluster maintenance failed; retrying", error=str(error), told="storage")
                 continue
             except OSError as error:  # too many files are open, or the disk is full: OpenBao goes on
-                self._say(f"this node can't look after the storage: {said(error)}")
+                self._say(f"storage cluster maintenance fails on this node: {said(error)}")
                 continue
             if found is not RaftStanding.MEMBER:
                 return found
@@ -135,7 +135,8 @@ class _Care:
                 await replace_raft_certificate(self.bao.keeper, self.node.keys.raft)
                 if len(servers) > 1 and await became_active_at_another_time(self.bao.keeper):
                     _log.warning(
-                        "the clock was corrected; another node takes over, as the others refuse this one's certificate"
+                        "the clock was corrected, so other nodes reject this node's storage certificate; handing "
+                        "storage leadership to another node"
                     )
                     await self._hand_over("clock")
                 if self._old_secret:
@@ -151,7 +152,10 @@ class _Care:
         free, few = self.node.folder.room()
         if few and has_successor(servers, self.node.roomy) and trio.current_time() > self._make_way_at:
             self._make_way_at = trio.current_time() + _STAYS
-            _log.warning("the disk of the storage is nearly full; another node takes over", free=f"{free >> 20} MB")
+            _log.warning(
+                "the storage disk is nearly full; handing storage leadership to another node. Free up disk space",
+                free=f"{free >> 20} MB",
+            )
             await self._hand_over("disk")
 
     async def _hand_over(self, reason: str) -> None:
@@ -163,26 +167,35 @@ class _Care:
 
     async def _change(self, what: str, server: str) -> None:
         await self.bao.keeper.call("POST", f"sys/storage/raft/{what}", {"server_id": server})
-        _log.info("the members of the storage cluster change", change=what, node=server)
+        _log.info("storage cluster membership changed", change=what, node=server)
 
     async def _retire_secret(self, old: StorageKeys, hosts: Collection[str]) -> None:
         """End the change of the secret once every node has the new one."""
         others, wanted = set(hosts) - {self._place.host}, authority_name(self.node.keys.authority)
         known = await self.node.peers().look(others) if others else {}
         if lacking := [host for host, peer in known.items() if peer.authority != wanted]:
-            _log.info("the new storage secret is not in use everywhere yet", waiting_for=listed(lacking))
+            _log.info(
+                "storage secret rotation is waiting for nodes that still use the old secret",
+                waiting_for=listed(lacking),
+            )
             return
         async with self.node.keeper(old) as previous:
             await retire(old, self.bao.keeper, previous)
         self._old_secret = None
-        _log.info("all nodes use the new storage secret: unset previous_secret_file, and restart one after the other")
+        _log.info(
+            "all nodes use the new storage secret: remove previous_secret_file from the configuration, and restart "
+            "the nodes one at a time"
+        )
 
     async def _find_standing(self, keeper: Keeper, state: RaftState) -> RaftStanding:
         """Return what this node is to the cluster whose leader `keeper` reaches; with another address, it leaves."""
         own = self.completed.node_id
         found = standing(own, self.node.raft_address, state.servers.values())
         if found is RaftStanding.MOVED:
-            _log.warning("the address of this node has changed", before=state.servers[own].address)
+            _log.warning(
+                "the address of this node has changed; rejoining the storage cluster with the new address",
+                before=state.servers[own].address,
+            )
             await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": own})
             return RaftStanding.REMOVED
         return found
@@ -223,9 +236,9 @@ class _Care:
             return
         before = self.node.findings.get(CLUSTER)
         if trouble and trouble != before:
-            _log.warning("the storage of the cluster is in danger", reason=trouble, told="storage")
+            _log.warning("the storage cluster is degraded", reason=trouble, told="storage")
         elif before and not trouble:
-            _log.info("the storage of the cluster is whole again")
+            _log.info("the storage cluster is healthy again")
         self.node.findings[CLUSTER] = trouble or None
 
 
@@ -247,25 +260,27 @@ async def describe(node: StorageNode, keeper: Keeper) -> tuple[Sequence[str], bo
         return [minority(place.host, own.cluster, own.forced, peers)], False
     found = []
     for server in sorted(state.servers.values(), key=lambda one: one.address):
-        health = "healthy" if server.healthy else f"away or behind, last contact {server.last_contact} ago"
+        health = "healthy" if server.healthy else f"down or lagging, last contact {server.last_contact} ago"
         found.append(f"{server.host}\t{server.status}\tOpenBao {server.version}\t{health}")
     tolerance = state.failure_tolerance
     spare = f"{tolerance} of these nodes can fail before writes stop" if tolerance else ""
     trouble = risk(state.servers.values(), tolerance)
-    return [*found, trouble or spare or "No node may fail: writes would stop"], state.healthy
+    return [*found, trouble or spare or "No fault tolerance: writes stop if any node fails"], state.healthy
 
 
 async def create(node: StorageNode) -> Sequence[str]:
     """Have the server create the storage, wait for that, and return the members that are missing. Raises Conflict."""
     assert node.place is not None
     if node.folder.completed is not None:
-        raise Conflict("this node has storage already")
+        raise Conflict("this node has storage already, so there is nothing to create")
     place, peers = node.place, await node.peers().look()
     missing = [member for member, peer in peers.items() if peer.holds is Holds.UNKNOWN]
     if reason := why_wait(place.host, place.members, peers, missing):
         raise Conflict(reason)
     node.folder.create_without(missing)
-    with ending_after(_CREATION, Conflict("the server has not created the storage yet: its log says why")):
+    with ending_after(
+        _CREATION, Conflict("the server has not created the storage yet; see the server log for the reason")
+    ):
         while node.folder.completed is None:  # noqa: ASYNC110 the server does it
             await trio.sleep(0.2)
     return missing
@@ -276,12 +291,20 @@ async def forget(keeper: Keeper, name: str) -> None:
     try:
         state = await read_state(keeper)
     except (NoResponse, ErrorResponse) as error:
-        raise Conflict("that takes a majority of the nodes, see `acme-manager-server storage status`") from error
+        raise Conflict(
+            "removing a node requires a majority of the storage nodes to be up; see `acme-manager-server storage "
+            "status`"
+        ) from error
     found = next((one for one in state.servers.values() if name in {one.host, one.id}), None)
     if found is None:
-        raise NotFound(f"there is no node {name}, only {listed(one.host for one in state.servers.values())}")
+        raise NotFound(
+            f"there is no storage node {name}; the nodes are {listed(one.host for one in state.servers.values())}"
+        )
     if found.healthy:
-        raise Conflict(f"{name} is healthy: stop its server first, until `storage status` elsewhere says it is away")
+        raise Conflict(
+            f"{name} is healthy and can't be removed: stop its server first, then wait until `acme-manager-server "
+            "storage status` shows it as down"
+        )
     await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": found.id})
 
 
@@ -305,16 +328,16 @@ async def force_alone(node: StorageNode) -> None:
     peers = await node.peers().look(patience=CAREFUL)
     if alive := [member for member, peer in peers.items() if peer.holds in {Holds.DATA, Holds.HIDDEN}]:
         raise EmbeddedStorageUnusable(
-            f"-ring.force-new-cluster is for a majority that is lost for good, but the storage of {listed(alive)} "
-            "still runs: start this node without it, or stop the others first"
+            f"-ring.force-new-cluster is only for a permanent loss of quorum, but the storage of {listed(alive)} is "
+            "still running: start this node without the flag, or stop the other nodes first"
         )
     completed = node.folder.completed
     if completed is None:
         return
     _log.warning(
-        "the storage goes on with the data of this node alone",
+        "forcing a new storage cluster from this node's data alone",
         others=listed(node.place.others),
-        remedy=f"if they start again with old data, move what is in {node.folder.path} away there before",
+        remedy=f"before you start another node again, move the contents of {node.folder.path} aside on that node",
     )
     node.folder.complete(replace(completed, forced=completed.forced + 1, alone=True))
 
@@ -348,7 +371,10 @@ async def restore_snapshot(node: StorageNode, file: Path, opening: Callable[[Pat
         async with _active_node(node) as client:
             answer = await client.post(_SNAPSHOT, content=_parts(partial(trio.to_thread.run_sync, opened.read)))
             if answer.status_code == httpx.codes.BAD_REQUEST:
-                raise EmbeddedStorageFailed(f"{file} is of a storage with another secret; nothing was changed")
+                raise EmbeddedStorageFailed(
+                    f"{file} was created with a different storage secret, so nothing was restored; restore it on a "
+                    "cluster that uses the original secret"
+                )
             answer.raise_for_status()
 
 
@@ -371,13 +397,16 @@ async def keep_snapshots(node: StorageNode, bao: RunningBao, metrics: EmbeddedMe
         except (EmbeddedStorageFailed, OSError) as error:
             why = why_not_written(error, plan.folder, optional=True) if isinstance(error, OSError) else error
             node.findings[part] = f"no snapshot could be saved in {plan.folder}: {why}"
-            _log.warning("snapshot of storage failed", folder=str(plan.folder), error=str(error), told="storage")
+            _log.warning(
+                "scheduled storage snapshot failed; retrying", folder=str(plan.folder), error=str(error), told="storage"
+            )
             if isinstance(error, OSError) and error.errno in DISK_FULL:
                 plan.make_room(now)
         else:  # another node may save them elsewhere, or none
             late = now - max(latest, began) > 2 * plan.interval
             told = (
-                f"none has come to {plan.folder} in time: every node needs snapshot_path, with a folder that all share"
+                f"no recent snapshot in {plan.folder}: set snapshot_path on every node to a directory that all nodes "
+                "share"
             )
             node.findings[part] = told if late else None
         await trio.sleep(_LOOK_AT_PLAN)
@@ -396,7 +425,7 @@ def _check(file: BinaryIO, name: Path) -> None:
             while content.read(_CHUNK):
                 pass
     except (gzip.BadGzipFile, EOFError) as error:
-        raise EmbeddedStorageFailed(f"{name} is not a whole snapshot: {error}") from error
+        raise EmbeddedStorageFailed(f"{name} is damaged or is not a complete snapshot: {error}") from error
     file.seek(0)
 
 
@@ -407,9 +436,9 @@ async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
         async with node.keeper(node.keys) as keeper:
             url = (await keeper.call("GET", "sys/leader")).get("leader_address")
     except (NoResponse, ErrorResponse) as error:
-        raise EmbeddedStorageFailed(f"the storage of the cluster can't be used: {error}") from error
+        raise EmbeddedStorageFailed(f"the storage cluster is unavailable: {error}") from error
     if not url:
-        raise EmbeddedStorageFailed("the storage of the cluster has no active node")
+        raise EmbeddedStorageFailed("the storage cluster has no active node; see `acme-manager-server storage status`")
     began = trio.current_time()
     headers, tls = {"X-Vault-Token": keeper.token}, node.peers().tls
     try:
@@ -418,5 +447,5 @@ async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
         ) as client:
             yield client
     except httpx.HTTPError as error:
-        after = f"after {trio.current_time() - began:.0f} s (an hour is the limit)"
+        after = f"after {trio.current_time() - began:.0f} s (the limit is one hour)"
         raise EmbeddedStorageFailed(f"the snapshot failed at {url} {after}: {reason(error)}") from error

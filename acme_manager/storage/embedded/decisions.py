@@ -54,7 +54,7 @@ def why_wait(own: str, members: Collection[str], peers: Mapping[str, Peer], with
     if missing := [member for member, peer in others.items() if peer.holds is Holds.UNKNOWN]:
         return (
             f"waiting for {listed(missing)}: the storage of a new cluster is created when all its members are up. To "
-            "create it without them: acme-manager-server storage create"
+            "create it without them, run: acme-manager-server storage create"
         )
     creator = min(expected)
     return "" if creator == own else f"waiting for {creator}, which creates the storage of the new cluster"
@@ -67,16 +67,19 @@ def _obstacle(own: str, members: Collection[str], others: Mapping[str, Peer]) ->
     strangers = [member for member, peer in others.items() if peer.holds is Holds.OTHER_SECRET]
     owners = [member for member, peer in others.items() if peer.holds is Holds.DATA]
     if owners:
-        why = _clocks(own, others) or "that takes a majority of its nodes"
+        why = _clocks(own, others) or "joining requires a majority of the storage nodes to be up"
         return f"waiting until the storage of {listed(owners)} lets this node join; {why}"
     if strangers:
-        return f"{own} has another storage secret than {listed(strangers)}: give it theirs, and restart it"
+        return (
+            f"{own} has a different storage secret than {listed(strangers)}: copy their secret to {own}, and restart "
+            f"{own}"
+        )
     for member, peer in others.items():
         if peer.holds is Holds.NOTHING and peer.members != frozenset(members):
             return (
                 f"{own} lists {listed(members)} as members of the cluster, but {member} lists {listed(peer.members)}: "
-                "name the same ones everywhere (storage.embedded.members, -ring.join-members or common.ring_members), "
-                "and restart the nodes that you change"
+                "configure the same members on all nodes (storage.embedded.members, -ring.join-members or "
+                "common.ring_members), and restart the nodes that you change"
             )
     return ""
 
@@ -86,13 +89,13 @@ def _hindrance(own: str, peers: Mapping[str, Peer]) -> str:
     if hidden := {member: peer.port for member, peer in peers.items() if peer.holds is Holds.HIDDEN}:
         port, run = min(hidden.values()), "runs" if len(hidden) == 1 else "run"
         return (
-            f"{listed(hidden)} {run}, but the storage there does not answer {own} at port {port}: let TCP {port} and "
-            f"{port + 1} through between all nodes, and see /ready there"
+            f"{listed(hidden)} {run}, but the storage there does not answer {own} at port {port}: open TCP ports "
+            f"{port} and {port + 1} between all nodes, and check /ready there"
         )
     if strange := [member for member, peer in peers.items() if peer.holds is Holds.OTHER_TIME]:
         return (
-            f"a certificate is not valid by the clock of {own} or {listed(strange)}: correct the wrong one, and "
-            "restart the server there"
+            f"a storage TLS certificate is not valid by the clock of {own} or {listed(strange)}: correct the clock "
+            "that is wrong, and restart the server on that node"
         )
     return ""
 
@@ -101,7 +104,7 @@ def _clocks(own: str, peers: Mapping[str, Peer]) -> str:
     """Return which clock is so wrong that OpenBao refuses the certificates that it makes; empty if none is."""
     for member, peer in peers.items():
         if abs(peer.ahead) > _SKEW:
-            return f"the clock of {member} is {_duration(peer.ahead)} that of {own}: correct the wrong one"
+            return f"the clock of {member} is {_duration(peer.ahead)} that of {own}: synchronize the clocks with NTP"
     return ""
 
 
@@ -188,8 +191,8 @@ def strangers(own: str, cluster: str, forced: int, peers: Mapping[str, Peer]) ->
     if not found:
         return ""
     return (
-        f"{own} has another storage than {listed(found)}. Keep one: stop the server on the other nodes, run "
-        "`acme-manager-server storage reset` there, and start it again"
+        f"{own} belongs to a different storage cluster than {listed(found)}. Decide which data to keep. On the nodes "
+        "with the other data, stop the server, run `acme-manager-server storage reset`, and start the server again"
     )
 
 
@@ -202,14 +205,14 @@ def minority(own: str, cluster: str, forced: int, peers: Mapping[str, Peer], sin
         return f"storage can't be written{when}: {hindered}"
     if missing := [member for member, peer in peers.items() if peer.holds is not Holds.DATA]:
         return (
-            f"storage can't be written{when} without {listed(missing)} of {listed([own, *peers])}. Start what is off. "
-            f"If a majority is lost for good: stop this server and start it {_FORCED}"
+            f"storage can't be written{when} without {listed(missing)} of {listed([own, *peers])}. Start the nodes "
+            f"that are down. If a majority is permanently lost: stop this server and start it {_FORCED}"
         )
     why = _clocks(own, peers) or (
-        "A full disk stops it: see /ready on each of them. If most have new addresses: stop them, start one of them "
-        f"{_FORCED}, and then the others"
+        "Check /ready on each node for a full disk. If most nodes have new IP addresses: stop all nodes, start one "
+        f"of them {_FORCED}, then start the others"
     )
-    return f"the nodes' storage has no leader{when}, though all of them answer. {why}"
+    return f"the storage cluster has no leader{when}, although all nodes respond. {why}"
 
 
 def risk(servers: Collection[RaftServer], tolerance: int) -> str:
@@ -227,7 +230,7 @@ def is_about(said: str, hosts: Collection[str]) -> bool:
 
 
 def _away(hosts: Collection[str]) -> str:
-    return f"{listed(hosts)} {'is' if len(hosts) == 1 else 'are'} away"
+    return f"{listed(hosts)} {'is' if len(hosts) == 1 else 'are'} down"
 
 
 def listed(names: Iterable[str]) -> str:

@@ -93,7 +93,9 @@ class StorageFolder(msgspec.Struct, frozen=True):
         except FileNotFoundError:
             return None
         except msgspec.DecodeError as error:
-            raise EmbeddedStorageUnusable(f"{self.data / 'complete'} is damaged: {error}; restore it") from error
+            raise EmbeddedStorageUnusable(
+                f"{self.data / 'complete'} is damaged: {error}; restore this file from a backup"
+            ) from error
 
     @property
     def is_new(self) -> bool:
@@ -170,7 +172,7 @@ def _make(path: Path) -> None:
         present = {one.name for one in path.iterdir()} - {"lost+found"}
         ours = _LOCK in present or (path / "data" / "complete").exists()
         if present and not ours:  # `data/` could be anything, and would be removed
-            raise EmbeddedStorageUnusable(f"{path} contains other files; specify a new or empty folder for storage")
+            raise EmbeddedStorageUnusable(f"{path} contains other files; specify a new or empty directory for storage")
         path.chmod(0o700)  # OpenBao lets everybody use its socket
         _take_back(path)
     except PermissionError as error:
@@ -198,7 +200,9 @@ def _take_back(path: Path) -> None:
 
 def _of_others(file: Path, path: Path) -> EmbeddedStorageUnusable:
     owner, us = user_name(file.lstat().st_uid), user_name(os.geteuid())
-    return EmbeddedStorageUnusable(f"{file} belongs to {owner}, and the server runs as {us}: chown -R {us} {path}")
+    return EmbeddedStorageUnusable(
+        f"{file} belongs to {owner}, but the server runs as {us}. Run as root: chown -R {us} {path}"
+    )
 
 
 @asynccontextmanager

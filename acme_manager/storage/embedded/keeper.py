@@ -49,7 +49,7 @@ class Keeper:
         try:
             return msgspec.convert(told, BaoHealth)
         except msgspec.ValidationError:  # it has only errors to tell, as while a snapshot is restored
-            raise NoResponse(f"can't tell how it is: {told.get('errors')}") from None
+            raise NoResponse(f"does not report its health: {told.get('errors')}") from None
 
     async def answers(self) -> bool:
         """Return whether it runs at all."""

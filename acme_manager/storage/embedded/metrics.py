@@ -16,13 +16,20 @@ class EmbeddedMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         gauge, counter = partial(Gauge, registry=registry), partial(Counter, registry=registry)
-        self.up = gauge(f"{_PREFIX}_up", "1 while this node's OpenBao answers", ["path"])
-        self.restarts = counter(f"{_PREFIX}_restarts", "Restarts of an OpenBao that had ended or hung", ["path"])
+        self.up = gauge(f"{_PREFIX}_up", "1 if this node's embedded storage (OpenBao) responds, otherwise 0", ["path"])
+        self.restarts = counter(
+            f"{_PREFIX}_restarts", "Restarts of embedded storage (OpenBao) after it exited or hung", ["path"]
+        )
         self.free = gauge(f"{_PREFIX}_free_bytes", "Free space on the disk of embedded storage", ["path"])
-        self.tolerance = gauge(f"{_PREFIX}_failure_tolerance", "Nodes that can fail before writes stop", ["path"])
-        told = "How often this node has let another one lead the storage, by reason: clock or disk"
+        self.tolerance = gauge(
+            f"{_PREFIX}_failure_tolerance", "Number of storage nodes that can fail before writes stop", ["path"]
+        )
+        told = "Times that this node handed storage leadership to another node, by reason: clock or disk"
         self.handovers = counter(f"{_PREFIX}_handovers", told, ["path", "reason"])
-        name, told = "last_snapshot_timestamp_seconds", "When the latest regular snapshot here was taken"
+        name, told = (
+            "last_snapshot_timestamp_seconds",
+            ("Unix time of the latest scheduled snapshot of embedded storage"),
+        )
         self.snapshot = gauge(f"{_PREFIX}_{name}", told, ["path"])
 
     def begin(self, path: str) -> None:

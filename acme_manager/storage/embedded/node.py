@@ -362,7 +362,7 @@ class StorageNode:
 
                 async def raise_when_ended() -> None:
                     how = await program.ended()
-                    raise EmbeddedStorageFailed(f"OpenBao has ended ({how}). {log.last_words()}")
+                    raise EmbeddedStorageFailed(f"OpenBao exited ({how}). {log.last_words()}")
 
                 async with background(raise_when_ended):
                     yield RunningBao(program=program, log=log, keeper=keeper)
@@ -397,8 +397,9 @@ async def wait_until_usable(node: StorageNode, bao: RunningBao) -> BaoHealth:
             unknown = isinstance(error, ErrorResponse) and error.status == 400
             if bao.log.says(WRONG_KEY):
                 raise EmbeddedStorageUnusable(
-                    "the storage secret does not fit the data: restart with the one with which it was created, or that "
-                    "of the other nodes. While it changes, previous_secret_file has the old one"
+                    "the storage secret can't decrypt the data: restart with the secret that the storage was created "
+                    "with, or with that of the other nodes. During a rotation, previous_secret_file must contain the "
+                    "old secret"
                 ) from None
         else:
             unknown = False

@@ -64,8 +64,9 @@ class Supervisor:
             while not self.usable.is_set():
                 if reason := self._node.findings.get(CLUSTER):
                     raise EmbeddedStorageFailed(
-                        f"{reason}. If all servers are off on purpose: add -ring.force-new-cluster to this command, on "
-                        "the node that was stopped last, and start that one first"
+                        f"{reason}. If all servers are stopped on purpose, run this command with "
+                        "-ring.force-new-cluster on the node that was stopped last, and start that node first "
+                        "afterwards"
                     )
                 await trio.sleep(_MOMENT)
 
@@ -77,17 +78,19 @@ class Supervisor:
         copies = {}  # only if somebody has to do something
         if (noted := self._node.folder.open_copies).exists():
             copies["storage copies"] = (
-                f"an earlier release kept keys in {self._path}. Whoever has a copy from then, such as a backup, can "
-                f"read it, and all later ones. Delete these copies, or make the storage anew: {manual('storage.md')}, "
-                f"'When a copy has got away'. If there are none, remove {noted}"
+                f"an earlier release stored the encryption keys in {self._path}, so a copy of this directory from "
+                "that time, such as a backup, can decrypt current data too. Delete these copies, or recreate the "
+                f"storage (see {manual('storage.md')}). If no such copies exist, remove {noted} to clear this alert"
             )
         self._metrics.free.labels(self._path).set(free)
         self._node.roomy.clear()
         self._node.roomy.update(self.share_room(self._node.place.host if self._node.place and not few else ""))
         return {
             **self._node.findings,
-            "storage disk": f"only {free >> 20} MB free at {self._path}: storage will stop on a full disk. Until then, "
-            "a node with more room leads it, if there is one"
+            "storage disk": (
+                f"only {free >> 20} MB free at {self._path}: free up space, because storage stops on a full disk. "
+                "Meanwhile, a node with more free space leads the storage, if there is one"
+            )
             if few
             else None,
             **copies,
@@ -112,10 +115,12 @@ class Supervisor:
                 if trio.current_time() - began > _STEADY:
                     pauses = iter(_PAUSES)
                 pause = next(pauses)
-                _log.warning("embedded storage has ended and will be restarted", error=said(error), retry_in=pause)
+                _log.warning(
+                    "embedded storage (OpenBao) exited and will be restarted", error=said(error), retry_in=pause
+                )
                 self._metrics.restarts.labels(self._path).inc()
                 if pause > _PAUSES.first:
-                    self._node.findings[PROGRAM] = f"it ends again and again: {said(error)}"
+                    self._node.findings[PROGRAM] = f"OpenBao keeps exiting: {said(error)}"
                 await trio.sleep(pause)
             finally:
                 self._metrics.up.labels(self._path).set(0)
@@ -160,7 +165,10 @@ class Supervisor:
             folder.complete(replace(known, alone=True))
         else:
             kept = str(folder.set_aside(known))
-            _log.warning("this node was removed from the storage cluster and joins anew", old_data=kept)
+            _log.warning(
+                "this node was removed from the storage cluster; moved its old data aside, and joining again",
+                old_data=kept,
+            )
 
     async def _wait_until_usable(self, bao: RunningBao, known: DataMarker) -> DataMarker:
         """Wait until OpenBao is usable, and note what it says in the marker of the data."""
@@ -173,7 +181,7 @@ class Supervisor:
         except OSError:
             if self._node.folder.is_new:
                 raise
-            _log.warning("what OpenBao says of its data could not be noted; the next start tries again", exc_info=True)
+            _log.warning("can't update the marker file of embedded storage; the next start tries again", exc_info=True)
         if not self.usable.is_set():
             _log.info("embedded storage is ready", version=health.version, path=self._path)
         self.usable.set()
@@ -195,9 +203,11 @@ class Supervisor:
             self._metrics.up.labels(self._path).set(answers)
             if answers or lacking:
                 answered = trio.current_time()
-                self._node.findings[PROGRAM] = f"it can't be watched: {lacking}" if lacking else None
+                self._node.findings[PROGRAM] = f"can't monitor OpenBao: {lacking}" if lacking else None
             await trio.sleep(_LOOK)
-        _log.error("OpenBao does not answer and is killed", seconds=SILENCE, told="storage")
+        _log.error(
+            "embedded storage (OpenBao) does not respond; killing and restarting it", seconds=SILENCE, told="storage"
+        )
         await bao.program.kill()  # `StorageNode.running` goes on from here
 
     async def _vouch(self, bao: RunningBao) -> None:
@@ -214,9 +224,13 @@ class Supervisor:
                     await trio.to_thread.run_sync(self._node.folder.feel_disk, abandon_on_cancel=True)
             if waiting.cancelled_caught:
                 self._node.findings[PROGRAM] = (
-                    f"the disk of {self._path} takes no writes: repair it. Another node leads the storage meanwhile"
+                    f"writes to the disk of {self._path} hang: check the disk. Another node leads the storage meanwhile"
                 )
-                _log.error("the disk of the storage hangs; another node takes over", path=self._path, told="storage")
+                _log.error(
+                    "writes to the storage disk hang; handing storage leadership to another node",
+                    path=self._path,
+                    told="storage",
+                )
                 self._metrics.handovers.labels(self._path, "disk").inc()
                 break
             bao.program.vouch(leads=leads)
@@ -256,7 +270,7 @@ async def open_embedded(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIte
         with trio.move_on_after(_PATIENCE):
             await supervisor.usable.wait()
         if not supervisor.usable.is_set():
-            _log.warning("embedded storage is not usable yet; starting without it")
+            _log.warning("embedded storage is not ready yet; the server starts and keeps waiting for it")
         yield supervisor
 
 
@@ -277,7 +291,7 @@ async def obtain(node: StorageNode) -> None:
         except EmbeddedStorageUnusable:
             raise
         except EmbeddedStorageFailed as error:  # its OpenBao has ended
-            _log.error("storage could not be joined or created; trying again", error=str(error), told="storage")
+            _log.error("can't join or create the storage cluster; retrying", error=str(error), told="storage")
             await trio.sleep(_NEXT_TRY)
         else:
             node.findings[CLUSTER] = None
@@ -296,7 +310,11 @@ async def may_go_on(node: StorageNode, completed: DataMarker) -> bool:
     ahead = outdated(completed.cluster, completed.forced, await node.peers().look(patience=CAREFUL))
     if ahead:
         kept = str(node.folder.set_aside(completed))
-        _log.warning("the cluster went on without this node; it joins anew", seen_at=ahead, old_data=kept)
+        _log.warning(
+            "the storage cluster was recovered without this node; moved this node's old data aside, and joining again",
+            seen_at=ahead,
+            old_data=kept,
+        )
     return not ahead
 
 
@@ -308,7 +326,7 @@ async def _obtain(node: StorageNode) -> None:
             health, peers = await wait_until_usable(node, bao), (await node.peers().look()).values()
             forced = max((peer.forced for peer in peers if peer.cluster == health.cluster_id), default=0)
             node.complete(node_id, health, forced)
-            _log.info("joined the storage of the cluster", node=node_id)
+            _log.info("joined the storage cluster", node=node_id)
             return
     node.folder.start_anew()
     async with node.running(node_id, create=True, private=True) as bao:
@@ -317,9 +335,11 @@ async def _obtain(node: StorageNode) -> None:
             with suppress(NoResponse, ErrorResponse):  # the care of the cluster does it a little later
                 await replace_raft_certificate(bao.keeper, node.keys.raft, alone=True)
             node.complete(node_id, health, forced=0)
-            _log.info("created the storage of the cluster", node=node_id)
+            _log.info("created the storage cluster", node=node_id)
             return
-        raise EmbeddedStorageFailed(f"new storage was not usable within {_CREATION:g} s. {bao.log.last_words()}")
+        raise EmbeddedStorageFailed(
+            f"the newly created storage was not ready within {_CREATION:g} s. {bao.log.last_words()}"
+        )
 
 
 async def _join(node: StorageNode, bao: RunningBao) -> bool:
@@ -340,6 +360,8 @@ async def _join(node: StorageNode, bao: RunningBao) -> bool:
         if reason != node.findings.get(CLUSTER):
             node.findings[CLUSTER], since = reason, now
         if now > since + (_REMINDER if told == reason else _AT_FIRST):
-            _log.warning("this node has no storage yet", reason=reason, told="storage")
+            _log.warning(
+                "this node is still waiting to join or create the storage cluster", reason=reason, told="storage"
+            )
             since, told = now, reason
         await trio.sleep(_NEXT_TRY)

@@ -156,7 +156,7 @@ async def test_a_majority_that_is_lost_for_good_takes_one_start_with_a_flag(tmp_
         await cluster.until_whole()
         await until_written(one)
         assert token in await tokens_shown_by(one)
-        assert all("joins anew" in node.program.log() for node in others)
+        assert all("joining again" in node.program.log() for node in others)
 
 
 async def test_with_all_servers_off_a_backup_and_its_restoration_go_on_with_one_node(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ async def test_with_all_servers_off_a_backup_and_its_restoration_go_on_with_one_
         for node in cluster.nodes:
             await node.program.stop()
         last = cluster.nodes[-1]
-        with pytest.raises(CommandFailed, match=r"can't be written .*without.* add -ring\.force-new-cluster"):
+        with pytest.raises(CommandFailed, match=r"can't be written .*without.* with -ring\.force-new-cluster"):
             await cluster.command(last, *backup)
         for words in (backup, restore):
             await cluster.command(last, *words, "-ring.force-new-cluster")
@@ -217,10 +217,10 @@ async def test_a_snapshot_with_another_secret_is_refused(tmp_path: Path) -> None
         cluster.configure(node, secret_file=str(tmp_path / "other"))
         await node.start()
         token = await until_written(node)
-        with pytest.raises(CommandFailed, match="another secret; nothing was changed"):
+        with pytest.raises(CommandFailed, match="different storage secret, so nothing was restored"):
             await cluster.command(node, "storage", "restore", str(tmp_path / "snapshot"))
         (tmp_path / "snapshot").write_bytes((tmp_path / "snapshot").read_bytes()[:-100])
-        with pytest.raises(CommandFailed, match="not a whole snapshot"):
+        with pytest.raises(CommandFailed, match="not a complete snapshot"):
             await cluster.command(node, "storage", "restore", str(tmp_path / "snapshot"))
         await until_written(node)
         assert token in await tokens_shown_by(node)

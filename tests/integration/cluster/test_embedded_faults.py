@@ -91,7 +91,7 @@ async def test_a_closed_port_is_named_and_nobody_creates_a_second_storage(tmp_pa
         cluster.configure(new, port=free_port())  # where the others don't listen: as if a firewall stood between them
         new.program.start()
         await cluster.until_said("127.0.0.1 and 127.0.0.2 run, but the storage there does not answer 127.0.0.3")
-        with pytest.raises(CommandFailed, match="let TCP"):
+        with pytest.raises(CommandFailed, match="open TCP ports"):
             await cluster.command(new, "storage", "create")
         assert not (cluster.path(new) / "data" / "complete").exists()
 
@@ -108,7 +108,7 @@ async def test_when_all_nodes_have_moved_one_goes_on_with_the_data(tmp_path: Pat
             cluster.configure(node, port=port)
         for node in cluster.nodes:
             node.program.start()
-        await cluster.until_said("If most have new addresses: stop them, start one of them once with")
+        await cluster.until_said("If most nodes have new IP addresses: stop all nodes, start one of them once with")
         for node in cluster.nodes:
             await node.program.stop()
         usual = one.program.argv
@@ -132,7 +132,7 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         one.program.start()
         await until_written(one)  # its storage is the cluster's
         two.program.start()
-        await cluster.until_said("127.0.0.1 has another storage than 127.0.0.2")
+        await cluster.until_said("127.0.0.1 belongs to a different storage cluster than 127.0.0.2")
         await two.program.stop()
         assert "joins" in await cluster.command(two, "storage", "reset")
         three.program.start()
@@ -145,10 +145,10 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         with trio.fail_after(60):
             while three.program.alive:  # noqa: ASYNC110 it ends by itself
                 await trio.sleep(0.2)
-        assert "the storage secret does not fit the data" in three.program.log()
+        assert "the storage secret can't decrypt the data" in three.program.log()
         cluster.lose_data(three)
         three.program.start()
-        await cluster.until_said("127.0.0.3 has another storage secret than 127.0.0.1 and 127.0.0.2")
+        await cluster.until_said("127.0.0.3 has a different storage secret than 127.0.0.1 and 127.0.0.2")
 
 
 async def test_everything_moves_to_a_vault_and_back(tmp_path: Path) -> None:

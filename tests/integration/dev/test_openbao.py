@@ -151,7 +151,7 @@ async def test_what_keeps_it_from_starting_is_told(tmp_path: Path) -> None:
     async with running(tmp_path / "data"):
         pass
     (tmp_path / "data" / "unseal.key").write_bytes(b"too short")
-    with pytest.raises(EmbeddedStorageFailed, match=r"OpenBao has ended \(status 1\).*key"):
+    with pytest.raises(EmbeddedStorageFailed, match=r"OpenBao exited \(status 1\).*key"):
         async with running(tmp_path / "data"):
             pass
 

@@ -139,7 +139,7 @@ async def test_while_the_active_server_hangs_reads_go_on_and_nothing_passes_for_
         other.freeze()  # or the standby and it would choose another active one
         active.freeze()
         assert await storage.get(f"{folder}/a") == Versioned({"n": 1}, 1)
-        assert "answers reads, but no writes" in (await storage.health() or "")
+        assert "answers reads, but not writes" in (await storage.health() or "")
         with pytest.raises(trio.TooSlowError), trio.fail_after(0.3):
             await storage.get_current(f"{folder}/a")
         other.thaw()

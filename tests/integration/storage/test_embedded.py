@@ -142,7 +142,7 @@ async def test_another_secret_leaves_the_data_as_it_is(tmp_path: Path) -> None:
                 assert supervisor.usable.is_set()
 
         await start(bytes(32))
-        with pytest.raises(EmbeddedStorageUnusable, match="does not fit the data"):
+        with pytest.raises(EmbeddedStorageUnusable, match="can't decrypt the data"):
             await start(b"x" * 32)
         await start(bytes(32))
 

@@ -77,7 +77,7 @@ async def test_another_node_leads_before_the_disk_is_full(tmp_path: Path) -> Non
             assert (await cluster.servers(first))[host].status == "leader"
             with (disk / "other").open("wb") as file:
                 os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free - (15 << 20))
-            await cluster.until_said("the disk of the storage is nearly full; another node takes over")
+            await cluster.until_said("the storage disk is nearly full; handing storage leadership")
 
             async def follows() -> bool:
                 seen = await cluster.servers(cluster.nodes[1])
@@ -88,7 +88,7 @@ async def test_another_node_leads_before_the_disk_is_full(tmp_path: Path) -> Non
             async with first.anonymous() as client:
                 told = (await client.get("/ready")).json()["parts"]["storage disk"]
                 metrics = (await client.get("/metrics")).text
-            assert "a node with more room leads it" in told
+            assert "a node with more free space leads" in told
             assert re.search(r'embedded_storage_handovers_total\{.*reason="disk"\} 1.0', metrics)
             await first.program.stop()
 

@@ -54,7 +54,7 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
     with case("version 1 is named, and nothing is written to it"):
         async with open_vault(await mounted(bao, "old", "1"), CollectorRegistry()) as storage:
             assert "('old') is KV version 1, but must be KV version 2" in (await storage.health() or "")
-            with pytest.raises(StorageUnavailable, match=r"is KV version 1.*name another one there"):
+            with pytest.raises(StorageUnavailable, match=r"is KV version 1.*set it to a KV version 2 engine"):
                 await storage.put(KEY, {"n": 1}, expected=0)
         with pytest.raises(httpx.HTTPStatusError, match="404"):
             await bao.api("LIST", "old/data/certificates")
@@ -63,7 +63,7 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
         config = attrs.evolve(await make_role(bao), secret_engine="cubbyhole")
         async with open_vault(config, CollectorRegistry()) as storage:
             assert str(await storage.health()).endswith(
-                "is of type 'cubbyhole', but must be KV version 2: name another one there, and restart"
+                "is of type 'cubbyhole', but must be KV version 2: set it to a KV version 2 engine"
             )
 
     with case("a version that will expire is not deleted yet, and people are told that it will"):

@@ -163,7 +163,7 @@ async def test_while_the_role_id_is_locked_that_is_said_and_correct_credentials_
             assert "invalid role or secret ID" in (await storage.health() or "")
     async with open_vault(config, registry) as storage:
         wrong = await storage.health() or ""
-        assert "It may have locked the role ID" in wrong
+        assert "Vault may have locked the role ID" in wrong
         assert "vault write -f sys/locked-users/ACCESSOR/unlock/ROLE_ID" in wrong
         accessor = (await bao.api("GET", "sys/auth"))["data"]["approle/"]["accessor"]
         await bao.api("POST", f"sys/locked-users/{accessor}/unlock/{config.role_id}")
@@ -194,7 +194,7 @@ async def test_a_wrapped_secret_id_is_unwrapped_once_and_used_from_then_on(
     async with open_vault(wrapped, CollectorRegistry(), known=known) as storage:
         assert await storage.health() is None
     async with open_vault(wrapped, CollectorRegistry()) as storage:
-        assert "each start needs a new one" in (await storage.health() or "")
+        assert "put a new one in secret_id" in (await storage.health() or "")
 
 
 async def test_a_wrong_mount_path_is_named(config: VaultConfig, registry: CollectorRegistry) -> None:

@@ -137,6 +137,6 @@ async def test_they_leave_nothing_that_the_server_can_not_use_and_write_to_folde
         with trio.fail_after(60):
             while node.alive:  # noqa: ASYNC110 it ends by itself
                 await trio.sleep(0.1)
-        assert "complete belongs to root, and the server runs as" in node.log()
+        assert "complete belongs to root, but the server runs as" in node.log()
     finally:
         node.kill()

@@ -156,11 +156,11 @@ async def test_what_does_not_speak_vaults_language_is_called_that(registry: Coll
             with pytest.raises(StorageUnavailable, match="is this Vault"):
                 await storage.get(KEY)
         fake.replies.append(Reply(403, b"<html>Blocked"))
-        with pytest.raises(StorageUnavailable, match="status 403 is not JSON; is this Vault, or a proxy"):
+        with pytest.raises(StorageUnavailable, match="status 403 is not JSON; check that the URL points to Vault"):
             await storage.get(KEY)
         fake.replies += [Reply(503, b"<html>No server is available"), Reply(504, b"")]
         for _ in range(2):
-            with pytest.raises(StorageUnavailable, match="a load balancer or proxy answers"):
+            with pytest.raises(StorageUnavailable, match="a load balancer or proxy answered"):
                 await storage.get(KEY)
 
 
@@ -206,9 +206,7 @@ async def test_https_trusts_the_ca_file_and_never_leaves_tls(registry: Collector
 
 async def test_https_with_an_unknown_ca_fails_before_anything_is_said(registry: CollectorRegistry, tls: Tls) -> None:
     async with fake_vault(tls.server) as fake, open_vault(fake.config("https", retry_max=0), registry) as storage:
-        with pytest.raises(
-            StorageUnavailable, match=r"not trusted \(.* or a proxy has made it, .*ca_file, or set that and restart$"
-        ):
+        with pytest.raises(StorageUnavailable, match=r"not trusted \(.* or a TLS proxy, .*ca_file \(restart if"):
             await storage.get(KEY)
         assert fake.requests == []
 
@@ -258,7 +256,7 @@ async def test_a_redirect_that_leads_nowhere_is_a_failure_and_the_log_names_wher
 ) -> None:
     async with fake_vault() as standby, open_vault(standby.config(retry_max=0), registry) as storage:
         standby.replies += 9 * [Reply(307, None, {"Location": "/v1/secret/data/certificates/o"})]
-        with pytest.raises(StorageUnavailable, match="redirects again and again"):
+        with pytest.raises(StorageUnavailable, match="redirects too many times"):
             await storage.delete(KEY)
         standby.replies[:] = [Reply(307, None, {"Location": "http://127.0.0.1:1/v1/secret"})]
         with (

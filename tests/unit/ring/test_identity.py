@@ -97,7 +97,7 @@ def test_storage_that_was_accepted_is_another_one_until_that_is_written_there() 
 @pytest.mark.parametrize(
     ("identity", "words"),
     [
-        (replace(OURS, format=10), "storage has records of version 10, and this program reads only those up to"),
+        (replace(OURS, format=10), "storage has format version 10, but this release reads only up to"),
         (replace(OURS, restoring="b1"), "storage is being restored from a backup"),
     ],
 )

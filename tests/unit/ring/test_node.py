@@ -257,7 +257,7 @@ def test_a_node_that_does_not_read_what_is_in_storage_says_so_and_does_not_lead(
                 world.kill(world.nodes[f"n{number}"])
             await trio.sleep(60)
         assert not old.ring.leads()
-        [said] = [entry["error"] for entry in logs if entry["event"] == "this node can't lead the cluster, or write"]
+        [said] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
         assert said.endswith("this program reads only those up to version 1. Upgrade ACME Manager on this node")
         assert said == str(old.ring.why_not())
 
@@ -714,7 +714,7 @@ def test_a_node_whose_name_another_one_has_says_that_it_is_why_no_leader_answers
         second = await world.start(13, name=name)
         await trio.sleep(30)
         for _ in range(60):
-            assert f"the others go on with another node of the name '{name}'" in str(second.ring.why_not())
+            assert f"another node in the cluster already has the name '{name}'" in str(second.ring.why_not())
             await trio.sleep(1)
 
     virtually(story)
@@ -727,7 +727,7 @@ def test_a_node_that_nobody_answers_names_the_address_that_it_has_chosen() -> No
         with capture_logs() as logs:
             await world.start(4)
             await trio.sleep(15)
-        [told] = [line for line in logs if line["event"].startswith("no member has sent its state")]
+        [told] = [line for line in logs if line["event"].startswith("no other node has sent the cluster state")]
         assert told["address"] == "10.0.0.4"
 
     virtually(story)
@@ -760,7 +760,7 @@ def test_where_udp_is_blocked_a_leader_stays_and_people_are_told() -> None:
             await until(lambda: all(node.ring.get("certificate/a") == b"x" for node in nodes), 60.0)
             await trio.sleep(100)
             assert leader.ring.election.term() == term
-        told = {one["member"] for one in logs if one["event"] == "member answers over TCP only"}
+        told = {one["member"] for one in logs if "answers over TCP only" in one["event"]}
         assert told == {node.name for node in nodes}
 
     virtually(story)
@@ -825,7 +825,7 @@ def test_its_log_has_an_ipv6_address_in_brackets() -> None:
 
     with capture_logs() as logs:
         trio.run(body, clock=virtual_clock())
-    assert [line["address"] for line in logs if line["event"] == "ring opened"] == ["[2001:db8::1]:7946"]
+    assert [line["address"] for line in logs if line["event"] == "cluster gossip started"] == ["[2001:db8::1]:7946"]
 
 
 def test_a_lost_socket_ends_the_block_with_its_error() -> None:

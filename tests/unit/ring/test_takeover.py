@@ -96,7 +96,7 @@ def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None
         for _ in range(120):
             await trio.sleep(1)
             assert not lone.ring.leads()
-            told.append(f"'{leader.name}' leads, as storage shows" in str(lone.ring.why_not()))
+            told.append(f"'{leader.name}' is the leader according to storage" in str(lone.ring.why_not()))
         assert all(told[30:]), "".join("01"[one] for one in told)
         assert leader.ring.leads()
         assert {fence.holder for fence in world.fences.history} == {leader.name}
@@ -112,7 +112,7 @@ def test_a_leader_that_has_lost_the_others_never_says_that_it_can_not_reach_itse
             world.kill(node)
         await until(lambda: not leader.ring.leads(), 30)
         while not leader.ring.leads():
-            assert "can't be reached from here" not in str(leader.ring.why_not())
+            assert "can't be reached from this node" not in str(leader.ring.why_not())
             await trio.sleep(1)
 
     virtually(story)
@@ -129,7 +129,8 @@ def test_a_node_that_only_lacks_the_way_to_the_leader_knows_who_that_is() -> Non
         assert isinstance(why, NotLeader)
         assert (why.leader, str(why)) == (
             leader.name,
-            f"'{leader.name}' leads, as storage shows, but can't be reached from here",
+            f"'{leader.name}' is the leader according to storage, but can't be reached from this node; "
+            "check the network between the nodes",
         )
         assert apart.ring.statistics()["leader_elsewhere"] == leader.name
         assert between.ring.statistics()["leader_elsewhere"] is None

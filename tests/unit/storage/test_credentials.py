@@ -106,7 +106,7 @@ def test_three_nodes_with_wrong_credentials_never_lock_the_role_id_they_share() 
         (
             {"secret_id_response_wrapping_path": "auth/approle/role/r/secret-id"},
             ErrorResponse(400, ["wrapping token is not valid or does not exist"], {}),
-            "each start needs a new one",
+            "put a new one in secret_id",
         ),
         ({"mount_path": "/else/"}, DENIED, "auth/else/login: 403.*check mount_path"),
     ],

@@ -269,7 +269,7 @@ async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, mo
         BackupInvalid, match=f"the backup has records of version {newest + 1}, .* up to version {newest}"
     ):
         (await read(content)).close()
-    with pytest.raises(BackupInvalid, match=r"storage has records of version"):
+    with pytest.raises(BackupInvalid, match=r"storage has format version"):
         await saved(storage)
 
 

@@ -43,15 +43,15 @@ HIDDEN = Peer(holds=Holds.HIDDEN, port=8200)
         (A, {B: EMPTY, C: DATA}, (C,), f"waiting until the storage of {C} lets this node join"),
         (A, {B: EMPTY, C: EMPTY}, (C, "10.0.0.9"), ""),
         (A, {B: DATA, C: UNREACHABLE}, (), f"waiting until the storage of {B}"),
-        (A, {B: EMPTY, C: STRANGER}, (), f"{A} has another storage secret than {C}"),
+        (A, {B: EMPTY, C: STRANGER}, (), f"{A} has a different storage secret than {C}"),
         (
             A,
             {B: EMPTY, C: HIDDEN},
             (C,),
-            f"{C} runs, but the storage there does not answer {A} at port 8200: let TCP 8200 and",
+            f"{C} runs, but the storage there does not answer {A} at port 8200: open TCP ports 8200 and",
         ),
         (A, {B: DATA, C: HIDDEN}, (), f"{C} runs, but"),
-        (A, {B: EMPTY, C: Peer(holds=Holds.OTHER_TIME)}, (C,), "correct the wrong one"),
+        (A, {B: EMPTY, C: Peer(holds=Holds.OTHER_TIME)}, (C,), "correct the clock that is wrong"),
         (C, {A: replace(DATA, ahead=7200.0), B: DATA}, (), f"the clock of {A} is 2 hours ahead of that of {C}"),
         (C, {A: replace(DATA, ahead=-864000.0), B: DATA}, (), f"the clock of {A} is 10 days behind that of {C}"),
         (A, {B: replace(EMPTY, ahead=60.0), C: EMPTY}, (), ""),
@@ -149,7 +149,7 @@ def test_data_from_before_a_forced_start_is_outdated_but_only_in_the_same_cluste
 
 def test_members_with_another_storage_are_named_with_the_remedy() -> None:
     said = strangers(A, "another", 0, {B: DATA, C: EMPTY})
-    assert f"{A} has another storage than {B}" in said
+    assert f"{A} belongs to a different storage cluster than {B}" in said
     assert "storage reset" in said
     assert strangers(A, "one", 1, {B: DATA, C: EMPTY})
     assert not strangers(A, "one", 0, {B: DATA, C: UNREACHABLE})
@@ -166,8 +166,14 @@ def test_a_minority_says_who_is_missing_since_when_and_the_next_command() -> Non
     [
         (HIDDEN, f"{C} runs, but"),
         (replace(DATA, ahead=120.0), f"the clock of {C} is 2 min ahead of"),
-        (replace(DATA, cluster="another"), f"{A} has another storage than {C}. Keep one"),
-        (DATA, "A full disk stops it: see /ready on each of them. If most have new addresses: stop them, start one"),
+        (
+            replace(DATA, cluster="another"),
+            f"{A} belongs to a different storage cluster than {C}. Decide which data to keep",
+        ),
+        (
+            DATA,
+            "Check /ready on each node for a full disk. If most nodes have new IP addresses: stop all nodes, start one",
+        ),
         (DATA, "start one of them once with -ring.force-new-cluster"),
     ],
 )
@@ -179,8 +185,8 @@ def test_without_a_leader_each_cause_has_its_remedy(other: Peer, said: str) -> N
     ("present", "tolerance", "said"),
     [
         (("leader", "voter", "voter"), 1, ""),
-        (("leader", "voter", "voter-"), 0, "c is away: 1 more failure stops writes"),
-        (("leader", "voter", "voter", "voter", "voter-"), 1, "e is away: 1 more failure is tolerated"),
+        (("leader", "voter", "voter-"), 0, "c is down: 1 more failure stops writes"),
+        (("leader", "voter", "voter", "voter", "voter-"), 1, "e is down: 1 more failure is tolerated"),
         (("leader", "voter", "other-"), 0, ""),
     ],
 )

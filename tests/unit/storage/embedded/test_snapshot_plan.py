@@ -95,7 +95,7 @@ async def test_a_folder_that_hangs_is_told_while_the_node_goes_on(
 
     monkeypatch.setattr(SnapshotPlan, "latest", hang)
     try:
-        await until_told(tmp_path, "it does not respond")
+        await until_told(tmp_path, "the directory does not respond")
     finally:
         over.set()
 
@@ -111,7 +111,7 @@ async def test_a_folder_that_only_the_service_can_not_write_to_has_a_remedy(
 
 
 async def test_a_node_says_so_if_the_one_that_leads_saves_none_in_its_folder(tmp_path: Path) -> None:
-    await until_told(tmp_path, f"none has come to {tmp_path} in time", interval=0.0)
+    await until_told(tmp_path, f"no recent snapshot in {tmp_path}", interval=0.0)
 
 
 async def until_told(folder: Path, words: str, interval: float = 3600.0) -> None:
