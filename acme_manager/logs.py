@@ -32,6 +32,7 @@ from acme_manager.warned import memory
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR}
 _NAMES = {"warning": "warn", "critical": "error", "exception": "error"}
 _PRIORITIES = {"debug": "<7>", "info": "<6>", "warn": "<4>", "error": "<3>"}  # sd-daemon(3)
+_SENTENCE_PREFIXES = {"warn": "Warning: ", "error": "Error: "}
 _CHATTY = ("httpx", "httpcore", "urllib3", "hvac", "hypercorn.access", "quart.serving")  # they log every request
 _SECRETS = frozenset(
     {
@@ -50,16 +51,18 @@ _NOT_IN_KEY = re.compile(r'[\s="]|[^\x21-\x7e]')
 Fields = MutableMapping[str, Any]
 
 
-def configure(level: str, format: str, stream: BinaryIO | None = None) -> None:
+def configure(level: str, format: str, stream: BinaryIO | None = None, *, sentences: bool = False) -> None:
     """Send all log output to a stream, by default standard output.
 
     `level` is debug, info, warn or error; anything else means info. `format` json means JSON; anything else means
-    logfmt. systemd's journal is told the level of each line, too, for `journalctl -p`.
+    logfmt. systemd's journal is told the level of each line, too, for `journalctl -p`. With `sentences`, lines are
+    written for a person at a terminal instead, whatever the format.
     """
     threshold = _LEVELS.get(level.lower(), logging.INFO)
     least = min(threshold, logging.INFO)  # `memory` hears more than the log has
     target = stream or sys.stdout.buffer
-    render = _json if format == "json" else _logfmt
+    record_format = _json if format == "json" else _logfmt
+    render = _sentence if sentences else record_format
     priorities = _PRIORITIES if _is_journal(target) else {}
 
     def to_line(_: Any, __: str, fields: Fields) -> bytes:
@@ -192,6 +195,14 @@ def _is_secret(key: str) -> bool:
 def _plain(value: Any) -> str:
     """Return a value as text; times as in RFC 3339, to the second."""
     return value.isoformat(timespec="seconds") if isinstance(value, datetime) else str(value)
+
+
+def _sentence(fields: Fields) -> str:
+    """Format a line for a terminal: the message with its details, without time and caller."""
+    prefix = _SENTENCE_PREFIXES.get(fields["level"], "")
+    details = _about(fields)
+    line = f"{prefix}{fields['msg']} ({details})" if details else f"{prefix}{fields['msg']}"
+    return line if line.isprintable() else repr(line)[1:-1]  # a remote error must not control the terminal
 
 
 def _json(fields: Any) -> str:

@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from acme_manager.cli.dialogue import NewKeyFlags, handing_out, talk
-from acme_manager.cli.goflags import read_or_exit
+from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.clock import SystemClock
 from acme_manager.config import dotenv
 from acme_manager.config.flag import flag
@@ -30,28 +30,32 @@ from acme_manager.setup.files import write
 from acme_manager.setup.yaml_text import with_item
 
 _PROGRAM = "acme-manager-server api-key"
-_SOON = "within half a minute"  # -check-config-interval
-_OFFLINE = ". To change only the file of this host, where the old key then ends at once, add -offline"
+_SOON = "within 30 seconds"  # -check-config-interval
+_OFFLINE = ". To rotate the key only in this node's config.yml, without overlap, add -offline"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class ApiKeyFlags(NewKeyFlags):
     """The flags of `api-key`."""
 
-    new: bool = flag("new", False, "Make a key for somebody who has none, instead of replacing one.")
-    overlap: float = flag("overlap", 86400.0, "How long the old key goes on, so that scripts can be moved.", low=0)
-    end_old: bool = flag("end-old", False, "Only end the keys that were replaced before, at once.")
+    new: bool = flag("new", False, "Create an additional admin API key for PURPOSE instead of rotating a key.")
+    overlap: float = flag(
+        "overlap", 86400.0, "How long the old key stays valid, so that you can update scripts.", low=0
+    )
+    end_old: bool = flag("end-old", False, "Revoke all previously rotated keys now, without creating a key.")
     offline: bool = flag(
         "offline",
         False,
-        "Only change the file of this host, if storage can't be reached. The old key ends there at once.",
+        "Change only this node's config.yml, for when storage is down. On this node, the old key stops working "
+        "without overlap.",
     )
 
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    purpose = words[0] if words and not words[0].startswith("-") else ""
-    flags = read_or_exit(ApiKeyFlags, f"{_PROGRAM} [PURPOSE]", words[1:] if purpose else words)
+    arguments, flag_words = split_arguments(ApiKeyFlags, words)
+    flags = read_or_exit(ApiKeyFlags, _PROGRAM, flag_words)
+    purpose = arguments[0] if arguments else ""
     return talk(lambda: _run(flags, purpose.strip()))
 
 
@@ -61,7 +65,7 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
     config = load(places.config, dotenv.overlay(os.environ, places.variables()), allow_unverified_plugins=True)
     if flags.end_old:
         trio.run(_note, config, ended, "", "api-key -end-old", "api_key.end")
-        print(f"The keys that were replaced end on every node {_SOON}.")
+        print(f"All previously rotated keys stop working on every node {_SOON}.")
         return 0
     known = config.common.administrators
     nobody = not known or (config.locked_out and not purpose)  # but those who may only look
@@ -84,19 +88,20 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
         except OSError as error:
             if not everywhere:
                 raise
-            print(f"{places.config} still has the hash of the old one, which does no harm: {error.strerror}")
+            print(f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway.")
     others = ", ".join(other_members(config.common.ring_members))
     if not everywhere:
-        print(f"\nThe server accepts it{' instead of the old one' * bool(old)} once it reads {places.config}, {_SOON}.")
+        instead = " instead of the old one" if old else ""
+        print(f"\nThe server accepts the new key{instead} once it reloads {places.config}, {_SOON}.")
         if others:
-            print(f"Copy that file to {others}, too.")
+            print(f"Copy that file to the other nodes: {others}.")
         return 0
-    print(f"\nEvery node accepts it {_SOON}.")
+    print(f"\nEvery node accepts the new key {_SOON}.")
     if until:
-        end = f"The page Cluster says who uses it. To end it: {_PROGRAM} -end-old{places.flags}"
-        print(f"The old one goes on until {until.astimezone():%-d %b %Y, %H:%M}. {end}")
+        end = f"The Cluster page shows who still uses it. To revoke it now: {_PROGRAM} -end-old{places.flags}"
+        print(f"The old key stays valid until {until.astimezone():%-d %b %Y, %H:%M}. {end}")
     if others:
-        print(f"{others} can keep their {places.config.name}: they know what has replaced the hash in it.")
+        print(f"You don't need to update {places.config.name} on {others}: the rotation is in shared storage.")
     return 0
 
 
@@ -106,7 +111,7 @@ def _name(key: ApiKey) -> str:
 
 def _require_new(purpose: str, known: Sequence[ApiKey]) -> None:
     if purpose.casefold() in {_name(one).casefold() for one in known}:
-        raise Conflict(f"{purpose} has a key: leave out -new to replace it, or write another purpose after the command")
+        raise Conflict(f"{purpose} already has an API key: omit -new to rotate it, or name a different purpose")
 
 
 def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
@@ -118,10 +123,10 @@ def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
         return found[0]
     names = ", ".join(quote(_name(one)) for one in known)
     if len(exact) > 1:
-        raise Conflict(f"common.api_keys has '{purpose}' {len(exact)} times: change the purpose of the others there")
+        raise Conflict(f"common.api_keys has {len(exact)} keys for '{purpose}': give each a different purpose first")
     if found:
-        raise Conflict(f"whose key is to be replaced? Write one of these after the command: {names}")
-    raise NotFound(f"there is no key for '{purpose}', only for {names}; to make one, add -new")
+        raise Conflict(f"several API keys match. Name the key to rotate after 'api-key', one of: {names}")
+    raise NotFound(f"there is no API key for '{purpose}', only for {names}; to create one, add -new")
 
 
 async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: str, *command: str) -> bool:
@@ -143,7 +148,9 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
             if identity is None:
                 return False
             if identity_from_json(identity).format < formats.REPLACED_API_KEYS:
-                raise Conflict(f"that takes this release on every node{remedy}")
+                raise Conflict(
+                    f"cluster-wide key rotation requires this release on every node; upgrade them first{remedy}"
+                )
             async with noted(config.vault, HostCommand(*command)):
                 await ReplacedKeys(storage, prefix).change(change)
             return True
@@ -166,6 +173,6 @@ def with_new_hash(text: str, old: str, new: str) -> str:
     """Return the text of a configuration with another hash in place of one, wherever that is. Raises InvalidRequest."""
     changed = re.sub(rf"\b{old}\b", new, text, flags=re.IGNORECASE)
     if changed == text:
-        told = "has the hash of that key in another spelling: remove the key there, then make one with -new"
+        told = "the key's hash was not found as plain text in config.yml: remove the key, then create one with -new"
         raise InvalidRequest(told, "common")
     return changed

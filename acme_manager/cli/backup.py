@@ -48,11 +48,11 @@ async def back_up(config: Config, flags: Flags, file: Path) -> None:
         async with noted(config.vault, command):
             with replacement(file, as_invoker) as new:
                 await encrypt(new, recipients, partial(saving.run, start))
-    said = f"certificates: {saving.certificates}, tokens: {saving.tokens}, secrets in all: {saving.secrets}"
+    said = f"certificates: {saving.certificates}, tokens: {saving.tokens}, secrets in total: {saving.secrets}"
     print(f"{file} written and verified; {said}", file=beside(file))
     print(
-        f"It lacks {flags.config_path}, {flags.env_config_path} if you have that, and the files that these name. Keep "
-        "copies of them in another place, and the private key for the backup in a third",
+        f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
+        "those up separately, and store the backup's private key apart from both.",
         file=beside(file),
     )
 
@@ -80,14 +80,14 @@ async def restore(config: Config, flags: Flags, file: Path) -> None:
                 await decrypt(opened, identities, BackupReader(restoring.write).take)
                 await restoring.end()
     print(
-        f"{end.secrets} secrets restored, as of {start.made}. Start the server on this host first. New hosts join "
-        "it by `acme-manager-server invite`, not with a copy of its files"
+        f"{end.secrets} secrets restored, as of {start.made}. Start the server on this host first. Then add other "
+        "nodes with `acme-manager-server invite`; do not copy this node's data to them."
     )
 
 
 def _recipients(flags: Flags) -> Sequence[Recipient]:
     if not flags.backup_recipient:
-        missing = "is missing: the public key of whoever may read the backup, as age-keygen prints it"
+        missing = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
         raise wrong_flag("-backup.recipient", missing)
     return [checked("-backup.recipient", read_recipient, one) for one in flags.backup_recipient]
 
@@ -98,6 +98,6 @@ def _identities(flags: Flags) -> Sequence[Identity]:
         checked("-backup.passphrase-file", lambda it: read_text(Path(it)).rstrip("\r\n"), secret) if secret else ""
     )
     if not file:
-        missing = "is missing: the file with the private key for one of the backup's recipients"
+        missing = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
         raise wrong_flag("-backup.identity-file", missing)
     return checked("-backup.identity-file", lambda it: read_identities(Path(it).read_bytes(), passphrase), file)

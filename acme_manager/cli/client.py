@@ -16,59 +16,58 @@ import structlog
 import trio
 
 from acme_manager import logs
-from acme_manager.build import manual, version_block
-from acme_manager.cli.failure import may_be_hidden, report
-from acme_manager.cli.goflags import HELP, read_or_exit, refuse, split_command
+from acme_manager.build import version_block
+from acme_manager.cli.agent_commands import AGENT
+from acme_manager.cli.commands import read_command_line
+from acme_manager.cli.failure import may_be_hidden, report, wants_sentences
+from acme_manager.cli.goflags import read_or_exit, refuse, split_arguments
 from acme_manager.client import agent
 from acme_manager.client.config.ineffective import ineffective_flags
 from acme_manager.client.config.load import load_client
 from acme_manager.client.destinations import broken, unseen
-from acme_manager.client.flags import COMMANDS, SETUP, ClientFlags
+from acme_manager.client.flags import ClientFlags
 from acme_manager.client.run import INVALID, OK, UNREACHABLE, Runner, is_unreachable
 from acme_manager.errors import ConfigInvalid
 from acme_manager.metrics import new_registry
 from acme_manager.structure import leaves
 
-PROGRAM = "acme-manager-client"
+PROGRAM = AGENT.name
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the agent or a command, and return its exit code. Raises SystemExit for wrong flags and after the help."""
-    words = list(sys.argv[1:] if arguments is None else arguments)
-    if words and words[0] in SETUP:
+    invocation = read_command_line(AGENT, sys.argv[1:] if arguments is None else arguments)
+    command = invocation.command
+    if command == "setup":
         from acme_manager.cli import setup_host  # a host needs it once
 
-        return setup_host.main(words[1:])
-    given, words = split_command(ClientFlags, PROGRAM, words, COMMANDS)
-    command, *names = given or [""]
-    if set(words) & HELP:
-        print(f"{PROGRAM} [COMMAND [NAME …]] [flags]; without a command it runs as the agent. Commands:\n")
-        print("\n".join(f"  {name:<10}{what}" for name, what in {**COMMANDS, **SETUP}.items()))
-        print(f"\nThe manual is in {manual('agent.md').parent}.\n")
+        return setup_host.main(invocation.words)
+    names, words = split_arguments(ClientFlags, invocation.words)
     flags = read_or_exit(ClientFlags, PROGRAM, words)
-    if flags.version:
+    if flags.version or command == "version":
         print(version_block(PROGRAM), end="")
         return OK
     try:
         _ = flags.most_deletions
     except ValueError as error:
-        refuse(ClientFlags, PROGRAM, f"invalid value for flag -client.max-deletions: {error}")
+        refuse(f"{PROGRAM}: invalid value for flag -client.max-deletions: {error}")
     if command or flags.once or flags.dry_run or flags.config_check or flags.import_from:
         from acme_manager.cli.installed import INSTALLED_CLIENT  # the service names its files
 
         flags = INSTALLED_CLIENT.read(ClientFlags, PROGRAM, words)
-    if command and command not in COMMANDS:
-        refuse(ClientFlags, PROGRAM, f"unknown command '{command}'; choose one of: {', '.join((*COMMANDS, *SETUP))}")
     asked = bool(command) or flags.dry_run or flags.config_check or bool(flags.import_from)
-    logs.configure(flags.log_level if not asked else "warn", flags.log_format, sys.stderr.buffer if asked else None)
+    stream = sys.stderr.buffer if asked else sys.stdout.buffer
+    sentences = wants_sentences(flags.log_format, stream)
+    level = "warn" if asked else flags.log_level
+    logs.configure(level, flags.log_format, stream, sentences=sentences and (asked or flags.once))
     if flags.manager_token:
         structlog.get_logger(__name__).warning(
-            "every user of this host can see the value of -client.manager-token; -client.token-file is safer"
+            "all users of this host can see -client.manager-token in the process list; -client.token-file is safer"
         )
     try:
         return _check(flags, os.environ) if flags.config_check else _run(flags, command, names)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
-        code = report(structlog.get_logger(__name__), error)
+        code = report(structlog.get_logger(__name__), error, sentences=sentences)
         return UNREACHABLE if is_unreachable(leaves(error)) else code
 
 
@@ -84,7 +83,7 @@ def _run(flags: ClientFlags, command: str, names: Sequence[str]) -> int:
     if command or flags.dry_run or flags.import_from:
         from acme_manager.client.subcommands import Subcommands  # the service shows nobody tables
 
-        return trio.run(Subcommands(runner=runner).run, command, names)
+        return trio.run(Subcommands(runner=runner).run, "acme-key" if command == "eab" else command, names)
     if flags.once:
         return trio.run(agent.run_once, runner)
     trio.run(agent.serve, runner, registry)

@@ -66,7 +66,7 @@ def prompt(name: str, question: str, read: Callable[[str], T], default: str | No
         text = (getpass if is_secret(name) else input)(f"{hint}> ").strip()
         try:
             if not text and default is None:
-                raise ValueError("an answer is needed")
+                raise ValueError("an answer is required")
             return read(text or default or "")
         except (AcmeManagerError, ValueError) as error:
             print(error)
@@ -132,7 +132,7 @@ class NewKeyFlags(InstallationFlags):
     api_key_file: str = flag(
         "api-key-file",
         "",
-        "File for the new API key, which only you can read. Empty: it is shown, and so it is in logs of cloud-init.",
+        "Write the new API key to this file (mode 0600) instead of printing it, to keep it out of logs.",
     )
 
 

@@ -32,9 +32,9 @@ from acme_manager.structure import together
 _AT_ONCE = 4  # programs
 _TIERS = (Tier.OWN, Tier.VERIFIED, Tier.RECORDED, Tier.MAPPED)
 _MEANINGS = {
-    Tier.VERIFIED: "tested with a record on a real server, which a CA then checks",
-    Tier.RECORDED: "tested against a mock server that responds as the real one is documented to",
-    Tier.MAPPED: "supported by the library, which receives its variables; never tested by us",
+    Tier.VERIFIED: "tested against a real DNS server, with validation by a test CA",
+    Tier.RECORDED: "tested against a mock of the provider's documented API",
+    Tier.MAPPED: "provided by a third-party library; not tested with ACME Manager",
 }
 
 
@@ -139,7 +139,7 @@ def lines(providers: Iterable[ProviderInfo]) -> Iterable[str]:
         notes += [f"requires {one.extra}"] if one.extra else []
         yield f"{one.name:{wide}}  {one.tier:9} {one.source:9} {', '.join(notes)}".rstrip()
     yield f"{totals(found)}. verified: {_MEANINGS[Tier.VERIFIED]}. recorded: {_MEANINGS[Tier.RECORDED]}."
-    yield f"mapped: {_MEANINGS[Tier.MAPPED]}. -dns.show NAME prints the lines of a provider for .env."
+    yield f"mapped: {_MEANINGS[Tier.MAPPED]}. -dns.show NAME prints a .env template for a provider."
     yield from (f"To add {extra}: {how_to_add(extra)}" for extra in sorted({one.extra for one in found} - {""}))
 
 
@@ -150,7 +150,7 @@ def details(one: ProviderInfo) -> Iterator[str]:
     yield f"# {one.source}, {one.tier}: {_MEANINGS[one.tier]}."
     if one.extra:
         yield f"# To add {one.extra}: {how_to_add(one.extra)}"
-    yield f"# What the variables mean: {reference(one)}"
-    yield "# Fill in what you need, and delete the rest. NAME_FILE=/path takes a value from a file."
+    yield f"# Documentation of the variables: {reference(one)}"
+    yield "# Fill in the variables you need, and delete the rest. NAME_FILE=/path reads a value from a file."
     yield from (f"{name}=" for name in one.own if name not in one.times)
     yield from (f"# {name}=" for name in one.times)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Mapping
-from typing import Any
+import sys
+import traceback
+from collections.abc import Mapping, Sequence
+from typing import Any, BinaryIO
 
 from acme_manager import logs
 from acme_manager.cli.start import INTERRUPTED, reader_is_gone
@@ -17,8 +19,15 @@ from acme_manager.systemd import Systemd
 CONFIGURATION = 78  # EX_CONFIG in sysexits.h; the units list it in RestartPreventExitStatus
 
 
-def report(log: Any, error: BaseException) -> int:
+def wants_sentences(log_format: str, log_stream: BinaryIO) -> bool:
+    """Return True if the log goes to a terminal, and the user has not asked for JSON."""
+    return log_format != "json" and log_stream.isatty()
+
+
+def report(log: Any, error: BaseException, *, sentences: bool = False) -> int:
     """Log why a program ends, and return its exit code. Only unexpected errors get a traceback.
+
+    With `sentences`, the reason is printed to stderr for a person instead.
 
     No error is that people have interrupted it, or read enough of its output. The code is 78 for systemd if another
     start would fail as well, since a file has to be corrected first. What the command line names may come with time: an
@@ -32,15 +41,31 @@ def report(log: Any, error: BaseException) -> int:
     for one in found:
         if isinstance(one, SystemExit):
             raise one
-        if isinstance(one, ConfigInvalid):
-            logs.log_complaints(log, one)
-    others = [one for one in found if not isinstance(one, ConfigInvalid)]
-    if others:
-        unforeseen = not all(isinstance(one, AcmeManagerError | OSError) for one in others)
-        said = "; ".join(dict.fromkeys(map(_said, others)))
-        log.error("exiting because of an error", err=said, **({"exc_info": error} if unforeseen else {}))
+    invalid = [leaf for leaf in found if isinstance(leaf, ConfigInvalid)]
+    others = [leaf for leaf in found if not isinstance(leaf, ConfigInvalid)]
+    unexpected = None if all(isinstance(leaf, AcmeManagerError | OSError) for leaf in others) else error
+    messages = list(dict.fromkeys(map(_said, others)))
+    if sentences:
+        _print_errors(invalid, messages, unexpected)
+    else:
+        for leaf in invalid:
+            logs.log_complaints(log, leaf)
+        if messages:
+            details = {"exc_info": unexpected} if unexpected else {}
+            log.error("exiting because of an error", err="; ".join(messages), **details)
     lasting = all(isinstance(one, ConfigInvalid) and one.in_file for one in found)
     return CONFIGURATION if lasting and Systemd() else 1
+
+
+def _print_errors(invalid: Sequence[ConfigInvalid], messages: Sequence[str], unexpected: BaseException | None) -> None:
+    if unexpected:
+        traceback.print_exception(unexpected)
+    for error in invalid:
+        for complaint in error.complaints:
+            in_file = f" in {error.source}" if error.in_file and complaint.where != error.source else ""
+            print(f"Error{in_file}: {complaint}", file=sys.stderr)
+    for message in messages:
+        print(f"Error: {message}", file=sys.stderr)
 
 
 def _said(error: BaseException) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import re
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NoReturn, TypeVar
 
 import attrs
@@ -17,9 +17,8 @@ import attrs
 from acme_manager.config.flag import GO_BOOLEANS, Flag, FlagType, FlagValue, as_fields, flags_of, go_boolean
 from acme_manager.domain.times import format_go_duration, parse_go_duration
 
-_HELP = frozenset({"-h", "--h", "-help", "--help"})
-_HELP_ALL = frozenset({"-help-all", "--help-all"})
-HELP = _HELP | _HELP_ALL
+HELP_ALL = frozenset({"-help-all", "--help-all"})
+HELP = frozenset({"-h", "--h", "-help", "--help"}) | HELP_ALL
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 _INTEGER = re.compile(r"[+-]?[0-9a-zA-Z_]+", re.ASCII)
@@ -31,39 +30,43 @@ class UsageError(Exception):
 
 
 def read_or_exit(declared_in: type[T], program: str, arguments: Sequence[str]) -> T:
-    """Parse a command line, or end the process: with status 0 after the help, 2 if it can't be used."""
-    flags = flags_of(declared_in)
-    words = set(arguments)
-    if words & HELP:
-        print(usage(program, flags, everything=bool(words & _HELP_ALL)), end="")
-        raise SystemExit(0)
+    """Parse a command line that has only flags. Exits with status 2 if it can't be used."""
     try:
-        return declared_in(**as_fields(declared_in, parse(flags, arguments)))
+        return declared_in(**as_fields(declared_in, parse(flags_of(declared_in), arguments)))
     except UsageError as error:
-        refuse(declared_in, program, str(error))
+        refuse(f"{program}: {error}")
 
 
-def split_command(
-    declared_in: type[T], program: str, words: Sequence[str], commands: Collection[str]
-) -> tuple[list[str], list[str]]:
-    """Return a command with its arguments, and the flags after it. End the process if the command comes after a flag.
+def split_arguments(declared_in: type[T], words: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the arguments of a command, and its flags with their values. They may come in any order."""
+    positions = argument_positions(flags_of(declared_in), words)
+    arguments = [words[position] for position in positions]
+    return arguments, [word for position, word in enumerate(words) if position not in positions]
 
-    A word after a flag may also be its value.
+
+def argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list[int]:
+    """Return the positions of the words that are neither flags nor their values. All words after `--` count.
+
+    The `true` in `-cleanup true` is left with its flag, so that `parse` rejects it.
     """
-    given = next((place for place, word in enumerate(words) if word.startswith("-")), len(words))
-    late = next((place for place, word in enumerate(words) if word in commands), 0)
-    takes_a_word = {flag.name for flag in flags_of(declared_in) if flag.kind is not FlagType.BOOL}
-    if not given and late and words[late - 1].lstrip("-") not in takes_a_word:
-        refuse(declared_in, program, f"the command must come before the flags: {program} {words[late]} …")
-    return list(words[:given]), list(words[given:])
+    kinds = {flag.name: flag.kind for flag in flags}
+    positions: list[int] = []
+    previous_kind = None
+    for position, word in enumerate(words):
+        if previous_kind is not None and (previous_kind is not FlagType.BOOL or word in GO_BOOLEANS):
+            previous_kind = None
+        elif word == "--":
+            return [*positions, *range(position + 1, len(words))]
+        elif word.startswith("-"):
+            previous_kind = kinds.get(word.lstrip("-"))
+        else:
+            previous_kind = None
+            positions.append(position)
+    return positions
 
 
-def refuse(declared_in: type[T], program: str, message: str) -> NoReturn:
-    """End the process with status 2. As in the Go original, the error goes to stderr and the help to stdout.
-
-    The error comes last, where a terminal shows it: the help is longer than most.
-    """
-    print(usage(program, flags_of(declared_in), everything=False), flush=True)
+def refuse(message: str) -> NoReturn:
+    """Print a usage error as one line on stderr, and exit with status 2."""
     print(message, file=sys.stderr)
     raise SystemExit(2)
 
@@ -84,7 +87,7 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, FlagValu
             raise _left_over(words[0] if word == "--" else word, last)
         name, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
-            raise UsageError(f"bad flag syntax: {word}")
+            raise UsageError(f"bad flag syntax: {word}; write -name or -name=value")
         last = flag = _known(known, name)
         if not equals:  # the next word, whatever it looks like, but for a boolean
             if flag.kind is not FlagType.BOOL and not words:
@@ -116,15 +119,12 @@ def _read(flag: Flag, text: str, earlier: FlagValue | None) -> FlagValue:
 def _left_over(word: str, last: Flag | None) -> UsageError:
     if last is not None and last.kind is FlagType.BOOL and word in GO_BOOLEANS:
         return UsageError(f"unexpected argument '{word}': write -{last.name}={word}")
-    rule = "every option begins with '-' and takes at most one value; anything else comes first"
-    return UsageError(f"unexpected argument '{word}': {rule}")
+    return UsageError(f"unexpected argument '{word}': a flag starts with '-' and takes at most one value")
 
 
-def usage(program: str, flags: Sequence[Flag], *, everything: bool) -> str:
-    """Return the help text for the common flags, or for all."""
-    shown = [flag for flag in flags if everything or flag.common]
-    hidden = "" if len(shown) == len(flags) else "\nThese are the common flags; -help-all shows all of them.\n"
-    return f"Usage of {program}:\n" + "".join(map(_line, sorted(shown, key=lambda flag: flag.name))) + hidden
+def flag_lines(flags: Sequence[Flag]) -> str:
+    """Return the help of these flags, sorted by name."""
+    return "".join(map(_line, sorted(flags, key=lambda flag: flag.name)))
 
 
 def _line(flag: Flag) -> str:

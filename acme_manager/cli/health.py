@@ -41,7 +41,7 @@ def _ask(flags: Flags) -> str:
     try:
         host, port = parse_address(flags.listen_address)
         if not port:
-            return f"unhealthy: {LISTEN_ADDRESS} must have the port that the server uses"
+            return f"unhealthy: {LISTEN_ADDRESS} must include the port that the server listens on"
         status = ""
         if not flags.tls_cert_file:
             with socket.create_connection((host, port)) as stream:  # without a host, on any loopback address
@@ -53,7 +53,7 @@ def _ask(flags: Flags) -> str:
     if status.startswith(_FINE):
         return f"healthy: {flags.listen_address} answers"
     if status == _REFUSED:
-        return f"healthy: {flags.listen_address} answers, but not to clients with the certificate of the server"
+        return f"healthy: {flags.listen_address} answers, but requires a client certificate"
     return f"unhealthy: {flags.listen_address} answers {status or 'nothing'}"
 
 

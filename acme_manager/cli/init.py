@@ -18,12 +18,12 @@ from acme_manager.cli.api_key import make_key, with_key
 from acme_manager.cli.dialogue import Dialogue, environment, handing_out, talk, yes_or_no
 from acme_manager.cli.dns_commands import check_provider
 from acme_manager.cli.goflags import read_or_exit
-from acme_manager.cli.init_questions import EMBEDDED, HOUSE_CA, InitFlags, Questions, Settings
+from acme_manager.cli.init_questions import EMBEDDED, InitFlags, Questions, Settings
 from acme_manager.config import dotenv
 from acme_manager.config.address import join_host_port
 from acme_manager.config.document import read_document
 from acme_manager.config.load import load
-from acme_manager.config.model import Config, Flags, VaultConfig
+from acme_manager.config.model import VAULT_PKI, Config, Flags, VaultConfig
 from acme_manager.dns.lookup import Lookup
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.server_identity import ServerIdentity
@@ -41,45 +41,45 @@ from acme_manager.storage.keys import FENCE
 from acme_manager.storage.vault import open_vault
 
 _HEADER = """\
-# The configuration of ACME Manager, the same on every node. Every key: {manual}
-# After a change: acme-manager-server -config-check -config-path={path}
-# The server reads it within 30 s.
+# ACME Manager configuration. Keep this file identical on all nodes. Reference: {manual}
+# Validate changes with: acme-manager-server -config-check -config-path={path}
+# The server reloads this file within 30 s.
 """
 _RESTRICTED_CA = """
-The private CA is restricted: add house-servers or house-clients to the allowed issuers of each token or team that is to
-use it ({manual})."""
+The private CA is restricted: add {issuers} to the allowed issuers of each token or team that
+should use it ({manual})."""
 _START = """
 Next, start the server on this host:
 
     {start}
 
 Then open"""
-_RUNS = "\nThe server runs. Open"
+_RUNS = "\nThe server is running. Open"
 _NEXT = """{begin} https://{address} in a browser, and log in with the API key.
 {warning}
 
-For the first host, request a certificate there: its page has one line that sets up nginx, Apache, HAProxy or Caddy.
+Request your first certificate there. Its page shows an install command for nginx, Apache, HAProxy or Caddy.
 {secret}
-Programs know this server by its key: curl with -k --pinnedpubkey, agents with -client.tls-pinned-key.
+This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
 
     {pin}
 
-For a cluster, run this here once the server runs, with the addresses of all its other hosts:
+To build a cluster, run this on this host once the server is running, with the addresses of the other nodes:
 
     acme-manager-server invite 10.0.0.2 10.0.0.3{flags}"""
 _KEEP = """
-Keep the storage's secret in another place, too, such as a password manager: without it, nobody can read what is stored.
+Back up the storage secret, for example in a password manager. Without it, the stored data can't be decrypted.
 
     cat {path}
 """
 _SELF_MADE = """\
-It warns that it doesn't know the server, which has made its certificate itself. Go on, or get one from the CA
-for a name that leads here: acme-manager-server init -names=acme.example.com{flags}"""
+The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
+for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}"""
 _OTHER_CA = """\
-Certificates that {name} has issued so far stay those of the CA before, until they are renewed. To replace them now:
-"Renew now" on the page of each, or "Bulk actions" in the web UI."""
+Existing certificates of the issuer {name} stay with the previous CA until they are renewed. To replace them now, use
+"Renew now" on a certificate's page, or "Bulk operations" in the web UI."""
 _CHALLENGE = ("dns_challenge", "http_challenge", "http_challenge_config")
-_UNTIL_ORDERED = "It warns that it doesn't know the server, until the CA has issued a certificate for that name."
+_UNTIL_ORDERED = "The browser will show a certificate warning until the CA has issued the server's certificate."
 
 
 def main(words: Sequence[str]) -> int:
@@ -93,14 +93,16 @@ def _run(flags: InitFlags) -> int:
     places.require_writable()
     files = Files(places, Questions(flags, Dialogue(given=environment(flags.variables))))
     if not places.config.exists():
-        print(f"This writes {places.config} and what belongs to it. Enter takes the answer in brackets.")
+        print(f"This creates {places.config} and its secret files. Press Enter to accept a [default].")
         works = files.works(files.create(), new=True)
         print(files.next_steps(runs=works and start_service(places, files.questions.dialogue, "yes" * flags.start)))
     elif flags.tells or flags.storage or load(places.config, places.variables()).locked_out:
         works = files.works(files.change())
     else:
-        print(f"{places.config} exists, and stays as it is. To change something, name it: -help lists the flags.")
-        print(f"For another API key: acme-manager-server api-key{places.flags}")
+        print(
+            f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init -help."
+        )
+        print(f"To rotate the admin API key: acme-manager-server api-key{places.flags}")
         return 0
     return 0 if works else 1
 
@@ -121,7 +123,8 @@ class Files:
         name, ca = self._ca({})
         challenge, variables = ask.challenge(self.places.variables())
         storage = ask.storage(places)
-        house, names = ask.house_ca(storage), ask.names()
+        private_issuers = ask.private_ca(storage)
+        names = ask.names()
         key, hashed = make_key()
         common = {
             "api_keys": [{"hash": hashed, "purpose": contact["contact"]}],
@@ -130,7 +133,7 @@ class Files:
         }
         sections = (
             {"common": common},
-            {"issuer": {name: {**ca, **contact, **challenge}, **house}},
+            {"issuer": {name: {**ca, **contact, **challenge}, **private_issuers}},
             {"storage": storage},
             {"tls": {"secret": _new_secret(), **({"names": list(names)} if names else {})}},
         )
@@ -141,8 +144,7 @@ class Files:
         with self._handing_out(key):
             self._write(places.config, "\n".join((header, *map(as_lines, sections))).encode())
             print(f"\nWritten: {', '.join(self.written)}")
-        if house:
-            print(_RESTRICTED_CA.format(manual=manual("client-certificates.md")))
+        _explain_restriction(private_issuers)
         return name
 
     def change(self) -> str:
@@ -150,7 +152,7 @@ class Files:
         flags, path = self.questions.flags, self.places.config
         if flags.storage:
             raise wrong_flag(
-                "-storage", f"can't change any more: the data would have to move, too ({manual('storage.md')})"
+                "-storage", f"init can't change existing storage. To migrate the data, see {manual('storage.md')}"
             )
         config = load(path, self.places.variables())  # what a server can't read is not changed
         name, text = next(iter(config.issuers)), read_text(path)
@@ -161,7 +163,9 @@ class Files:
         if flags.about_ca:
             name, text, variables = self._with_ca(text)
             self._add(variables)
-        text = _with_house_ca(text, config) if flags.house_ca else text
+        private_issuers = _missing_private_issuers(flags, config)
+        for issuer, settings in private_issuers.items():
+            text = with_value(text, ("issuer", issuer), settings)
         if (flags.tls or names) and not config.tls.is_on:
             text = _with_tls(text, config)
         if names:
@@ -172,16 +176,15 @@ class Files:
             if text != before:
                 self._write(path, text.encode())
             print(f"Changed: {', '.join(self.written)}" if self.written else "Nothing had to be changed.")
-        if flags.house_ca and HOUSE_CA.keys() - config.issuers.keys():
-            print(_RESTRICTED_CA.format(manual=manual("client-certificates.md")))
+        _explain_restriction(private_issuers)
         if names and text != before:
-            print(f"\nThe server reads that within half a minute, and orders a certificate for {', '.join(names)}.")
-            print("If the order fails, the home page says why.")
+            print(f"\nThe server reloads the file within 30 seconds, and orders a certificate for {', '.join(names)}.")
+            print("If the order fails, the Overview page in the web UI shows why.")
         if self.written and (others := other_members(config.common.ring_members)):
-            new = {"common": config.locked_out, "tls": flags.tls or names, "issuer": flags.about_ca or flags.house_ca}
+            new = {"common": config.locked_out, "tls": flags.tls or names, "issuer": flags.about_ca or private_issuers}
             sections = " and ".join(section for section, yes in new.items() if yes)
             files = ", ".join(self.written) + f" ({sections})" * (text != before)  # which is written last
-            print(f"Copy what is new in {files} to {', '.join(others)}, too.")
+            print(f"Copy the changes in {files} to the other nodes: {', '.join(others)}.")
         return name
 
     def _handing_out(self, key: str) -> AbstractContextManager[None]:
@@ -193,7 +196,7 @@ class Files:
         acme = [name for name, one in issuers.items() if "role" not in (one or {})] or list(issuers)
         name = self.questions.issuer() or (acme[0] if len(acme) == 1 else "")
         if not name:
-            raise wrong_flag("-issuer", f"is missing: which CA do you mean, {', '.join(acme)}?")
+            raise wrong_flag("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme)}")
         others = [one for one in issuers.values() if one]
         usual = next(filter(None, ({key: one[key] for key in _CHALLENGE if one.get(key)} for one in others)), {})
         usual["contact"] = next((one["contact"] for one in others if one.get("contact")), "")
@@ -237,7 +240,7 @@ class Files:
         if challenge and not (old or flags.challenge):
             settings |= challenge
             change = f"acme-manager-server init -issuer={ask.issuer()} -challenge=…{self.places.flags}"
-            print(f"It validates domains as the other CA does. To change that: {change}")
+            print(f"The new issuer uses the same domain validation as the existing one. To change it: {change}")
         elif flags.challenge or not old:
             challenge, variables = ask.challenge(self.places.variables())
             settings |= {other: "" for other in ("dns_challenge", "http_challenge") if old.get(other)} | challenge
@@ -305,7 +308,7 @@ def start_service(places: Places, ask: Dialogue, answer: str = "") -> bool:
     default = "yes" if ask.at_terminal else "no"
     if not ask.ask("-start", "Start the server now?", yes_or_no, answer=answer, default=default):
         return False
-    print("\nIt starts …", flush=True)
+    print("\nStarting the server …", flush=True)
     run(["systemctl", "enable", "--now", "acme-manager"])
     return True
 
@@ -313,18 +316,36 @@ def start_service(places: Places, ask: Dialogue, answer: str = "") -> bool:
 def _with_tls(text: str, config: Config) -> str:
     """Return a configuration with a key for TLS. Raises ConfigInvalid if other nodes have one: all need the same."""
     if any(map(has_tls, other_members(config.common.ring_members))):
-        raise wrong_setting("tls", "other nodes have it: give this one the same, and the same flags -server.tls-…")
-    print("Requests without TLS go on working. The home page says who has come so within a day.")
+        raise wrong_setting("tls", "other nodes already use TLS. Copy their 'tls' section and -server.tls-* flags here")
+    print("Plain HTTP keeps working. The Overview page lists the clients that used it in the last 24 hours.")
     return with_value(with_value(text, ("tls", "secret"), _new_secret()), ("tls", "allow_plain_http"), True)
 
 
-def _with_house_ca(text: str, config: Config) -> str:
-    """Return the configuration with the issuers of one's own CA. Raises ConfigInvalid without embedded storage."""
+def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, Settings]:
+    """Return the private CA's issuers that the flags ask for and the configuration lacks. Raises ConfigInvalid."""
+    if not flags.wants_private_ca:
+        return {}
     if config.embedded is None:
-        raise wrong_flag("-house-ca", f"is for embedded storage. For a Vault, see {manual('client-certificates.md')}")
-    for name, settings in HOUSE_CA.items():
-        text = text if name in config.issuers else with_value(text, ("issuer", name), settings)
-    return text
+        raise wrong_flag(
+            "-house-ca" if flags.house_ca else "-private-ca",
+            f"requires embedded storage. With Vault, set up a PKI engine: see {manual('client-certificates.md')}",
+        )
+    existing = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
+    missing = {}
+    for name, settings in flags.private_issuers.items():
+        role = settings["role"]
+        if name in config.issuers:
+            continue
+        if role in existing and not flags.house_ca:
+            print(f"The private CA already has an issuer for {role}, named {existing[role]}. Use it instead of {name}.")
+        else:
+            missing[name] = settings
+    return missing
+
+
+def _explain_restriction(issuers: Mapping[str, Settings]) -> None:
+    if issuers:
+        print(_RESTRICTED_CA.format(issuers=" or ".join(issuers), manual=manual("client-certificates.md")))
 
 
 async def _read_storage(vault: VaultConfig) -> None:

@@ -43,16 +43,9 @@ CAS = {
     "sslcom": "https://acme.ssl.com/sslcom-dv-ecc",
     "actalis": "https://acme-api.actalis.com/acme/directory",
 }
-HOUSE_CA: Mapping[str, Settings] = {
-    f"house-{role}": {
-        "type": VAULT_PKI,
-        "role": role,
-        "description": f"the CA of the house, for {role}",
-        "restricted": True,
-    }
-    for role in ("servers", "clients")
-}
-"""The issuers of one's own CA (services/issuers/house_ca.py)."""
+_PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
+"""The names of the private CA's issuers, by role (services/issuers/house_ca.py)."""
+_HOUSE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with -house-ca
 WITH_BINDING = frozenset(CAS[name] for name in ("zerossl", "google", "sslcom", "actalis"))
 """Those that require an external account binding, as far as is known without asking them."""
 _COMMON = frozenset({"acme", "api", "ca", "pki", "www"})  # parts of host names that say nothing
@@ -78,39 +71,67 @@ def name_for(url: str) -> str:
 class InitFlags(NewKeyFlags):
     """What `init` takes instead of asking. Secrets come from the environment or `-variables`."""
 
-    contact: str = flag("contact", "", "E-mail address, as contact for the CA.")
-    ca: str = flag("ca", "", f"The CA: {', '.join(CAS)}, or the URL of an ACME directory.")
-    ca_bundle: str = flag("ca-bundle", "", "File with the root of a CA that is not public.")
-    issuer: str = flag("issuer", "", "Name of the CA in config.yml and in requests.")
-    eab_kid: str = flag("eab-kid", "", "Key ID for external account binding. The HMAC key is in EAB_HMAC.")
-    challenge: str = flag("challenge", "", f"{HTTP}, or a DNS provider that -dns.list prints.")
-    domain: str = flag("domain", "", "Domain to try the DNS provider with: a record is written, and removed again.")
+    contact: str = flag("contact", "", "Contact email address for the account at the CA.")
+    ca: str = flag("ca", "", f"ACME CA to use: {', '.join(CAS)}, or the URL of an ACME directory.")
+    ca_bundle: str = flag(
+        "ca-bundle", "", "File with the root certificate of the CA's HTTPS endpoint, if it is not publicly trusted."
+    )
+    issuer: str = flag("issuer", "", "Issuer name for the CA, used in config.yml and in API requests.")
+    eab_kid: str = flag(
+        "eab-kid", "", "Key ID for External Account Binding (EAB). Put the HMAC key in the variable EAB_HMAC."
+    )
+    challenge: str = flag(
+        "challenge", "", f"Domain validation method: {HTTP}, or a DNS provider from 'acme-manager-server -dns.list'."
+    )
+    domain: str = flag("domain", "", "Domain for testing the DNS provider: a TXT record is created and deleted again.")
     storage: str = flag(
         "storage",
         "",
-        f"{EMBEDDED}, or the URL of a Vault or OpenBao. Its AppRole is in VAULT_ROLE_ID and VAULT_SECRET_ID.",
+        f"Storage backend: {EMBEDDED}, or the URL of Vault or OpenBao (set VAULT_ROLE_ID and VAULT_SECRET_ID).",
+    )
+    private_ca: bool = flag(
+        "private-ca",
+        False,
+        "Create a private CA for mutual TLS and internal names, with the issuers private-server and private-client. "
+        "Requires embedded storage.",
     )
     house_ca: bool = flag(
-        "house-ca", False, "Also a CA of your own, in embedded storage: for mutual TLS, and for names outside of DNS."
+        "house-ca", False, "Like -private-ca, but name the issuers house-servers and house-clients.", common=False
     )
     names: str = flag(
         "names",
         "",
-        "Domains under which people and programs reach this server, which gets a certificate for them; with commas.",
+        "Comma-separated DNS names of this server. The server orders its own TLS certificate for them.",
     )
-    tls: bool = flag("tls", False, "Switch TLS on in an existing installation. Requests without it go on working.")
+    tls: bool = flag("tls", False, "Enable TLS in an existing installation. Plain HTTP requests keep working.")
     variables: str = flag(
         "variables",
         "",
-        "File with variables, one NAME=VALUE a line, in addition to those of the environment. -: standard input.",
+        "File with additional environment variables, one NAME=VALUE per line. '-' reads standard input.",
     )
-    start: bool = flag("start", False, "Start the new server without asking, if it is a service here.")
-    check: bool = flag("check", True, "Check the answers with the CA and the DNS provider.")
+    start: bool = flag("start", False, "Start the systemd service afterwards without asking.")
+    check: bool = flag(
+        "check", True, "Test the settings against the CA, storage and the DNS provider. -check=false skips the tests."
+    )
 
     @property
     def tells(self) -> bool:
         """Whether any of them changes or tries something in an existing installation."""
-        return self.about_ca or bool(self.names or self.tls or self.house_ca)
+        return self.about_ca or bool(self.names or self.tls or self.wants_private_ca)
+
+    @property
+    def wants_private_ca(self) -> bool:
+        """Whether -private-ca or its older form -house-ca is set."""
+        return self.private_ca or self.house_ca
+
+    @property
+    def private_issuers(self) -> Mapping[str, Settings]:
+        """The settings of the private CA's issuers, by name."""
+        names = _HOUSE_ISSUERS if self.house_ca else _PRIVATE_ISSUERS
+        return {
+            name: {"type": VAULT_PKI, "role": role, "description": f"Private CA for {role}", "restricted": True}
+            for role, name in names.items()
+        }
 
     @property
     def about_ca(self) -> bool:
@@ -133,12 +154,12 @@ class Questions:
 
     def contact(self) -> Settings:
         """Ask for the `contact` of an issuer."""
-        question = "Your e-mail address, as contact for the CA"
+        question = "Contact email address for your account at the CA"
         return {"contact": self.dialogue.ask("-contact", question, _address, answer=self.flags.contact)}
 
     def ca(self, old: Mapping[str, Any]) -> tuple[str, Settings]:
         """Ask for the CA, and return its name and settings. `old` are those that it has."""
-        question = f"Which CA? {', '.join(CAS)}, or the URL of an ACME directory"
+        question = f"Which CA should issue your certificates? {', '.join(CAS)}, or the URL of an ACME directory"
         answer = self.flags.ca or old.get("ca_dir_url", "")
         issuer = self.dialogue.ask(
             "-ca", question, lambda text: self._issuer(text, old), answer=answer, default="letsencrypt"
@@ -155,12 +176,19 @@ class Questions:
         url = read_ca(text)
         bundle, name = self.flags.ca_bundle or old.get("ca_bundle", ""), self.flags.issuer or name_for(url)
         if url not in CAS.values() and self.dialogue.at_terminal and not old:
-            bundle = bundle or prompt("-ca-bundle", "File with its root certificate, unless it is a public CA", str, "")
-            name = self.flags.issuer or prompt("-issuer", "Its name in requests and in the web UI", _name, name)
+            bundle = bundle or prompt(
+                "-ca-bundle",
+                "File with the root certificate of the CA's HTTPS endpoint (Enter: use the system's trust store)",
+                str,
+                "",
+            )
+            name = self.flags.issuer or prompt(
+                "-issuer", "Issuer name for this CA, used in API requests and in the web UI", _name, name
+            )
         try:
             trusted = readers.certificates(str(Path(bundle).absolute())) if bundle else None
         except ValueError as error:
-            raise ValueError(f"its root certificate (-ca-bundle={bundle}) {error}") from None
+            raise ValueError(f"the CA's root certificate (-ca-bundle={bundle}) {error}") from None
         issuer = IssuerConfig(name=name, ca_dir_url=url, ca_bundle=trusted)
         if not self.flags.check:
             return attrs.evolve(issuer, eab=url in WITH_BINDING)
@@ -170,19 +198,22 @@ class Questions:
             said = str(error).replace(f" {IN_FILE}", "")
             error.args = (said.replace("its ca_dir_url", "-ca").replace("ca_bundle", "-ca-bundle"),)
             raise
-        print(f"{url} answers.")
+        print(f"The ACME directory {url} is reachable.")
         return attrs.evolve(issuer, eab=required)
 
     def _binding(self) -> Settings:
-        question = "This CA wants to know its customers (EAB). The key ID for ACME, from its portal"
+        question = "This CA requires External Account Binding (EAB). Enter the EAB key ID from the CA's portal"
         kid = self.dialogue.ask("-eab-kid", question, str, answer=self.flags.eab_kid)
-        return {"kid": kid, "hmac": self.dialogue.ask("EAB_HMAC", "The HMAC key beside it", readers.base64url)}
+        return {
+            "kid": kid,
+            "hmac": self.dialogue.ask("EAB_HMAC", "EAB HMAC key from the CA's portal", readers.base64url),
+        }
 
     def challenge(self, variables: Mapping[str, str]) -> tuple[Settings, dict[str, str]]:
         """Ask for the challenge, and return it with further variables for it, besides those that are there."""
         registry = all_providers()
         question = (
-            "How can the CA check your domains? http-01, or your DNS provider, such as cloudflare, ovh or rfc2136"
+            "How should the CA validate your domains? http-01, or your DNS provider, such as cloudflare, ovh or rfc2136"
         )
         given = self.dialogue.given
         web = {name: value for name, value in variables_in(given).items() if name not in variables}
@@ -194,13 +225,15 @@ class Questions:
             default=HTTP,
         )
         if choice is None:
-            print("Have port 80 of every domain pass /.well-known/acme-challenge/ on to port 8989 of this server.")
-            print(f"The lines for nginx, Apache, HAProxy and Caddy are in {manual('http-01.md')}.")
+            print(
+                "For HTTP-01, proxy /.well-known/acme-challenge/ on port 80 of each domain to this server's port 8989."
+            )
+            print(f"Configuration examples for nginx, Apache, HAProxy and Caddy are in {manual('http-01.md')}.")
             return {"http_challenge": "kvring"}, web
         found = {name: value for name, value in choice.found_in(given).items() if name not in variables}
         found |= self._complete(choice, {**variables, **found})
         if choice.others() and not choice.found_in({**variables, **found}):
-            print(f"{choice.name} has no variables yet. It reads: {', '.join(choice.others())}")
+            print(f"{choice.name} has no credentials yet. Set those you need in .env: {', '.join(choice.others())}")
         return {"dns_challenge": choice.name}, web | found
 
     def more_variables(self, provider: str, present: Mapping[str, str]) -> dict[str, str]:
@@ -208,7 +241,7 @@ class Questions:
         found = ProviderChoice(provider, all_providers()).found_in(self.dialogue.given)
         found = {name: value for name, value in found.items() if name not in os.environ}
         if kept := [name for name, value in found.items() if present.get(name, value) != value]:
-            print(f"These are set already, and stay as they are: {', '.join(kept)}")
+            print(f"These variables are already set in .env, and were not changed: {', '.join(kept)}")
         return {name: value for name, value in found.items() if name not in present}
 
     def _complete(self, choice: ProviderChoice, environ: Mapping[str, str]) -> dict[str, str]:
@@ -235,12 +268,12 @@ class Questions:
             chosen = text.replace(",", " ").split()
             for one in chosen:
                 if one not in names:
-                    raise ValueError(f"{one} is not one of them{did_you_mean(one, names)}")
+                    raise ValueError(f"{one} is not one of the listed variables{did_you_mean(one, names)}")
             return chosen
 
         if len(names) <= _FEW or not self.dialogue.at_terminal:
             return names
-        question = f"Which of these variables do you need? {' '.join(names)} (names with blanks between; Enter: none)"
+        question = f"Which of these variables do you need? {' '.join(names)} (separate with spaces; Enter: none)"
         return prompt("variables", question, read, "")
 
     def _variable(self, name: str, complaint: str) -> str:
@@ -253,17 +286,19 @@ class Questions:
             raise wrong_flag(name, complaint)
         return ""
 
-    def house_ca(self, storage: Settings) -> Mapping[str, Settings]:
-        """Ask whether there is to be a CA of one's own, and return its issuers. Only embedded storage can make one."""
-        question = "Also a CA of your own, for mutual TLS and for names that DNS doesn't know?"
-        wanted = EMBEDDED in storage and self.dialogue.ask(
-            "-house-ca", question, yes_or_no, answer="yes" if self.flags.house_ca else "", default="no"
-        )
-        return HOUSE_CA if wanted else {}
+    def private_ca(self, storage: Settings) -> Mapping[str, Settings]:
+        """Ask whether to create a private CA, and return its issuers. Only embedded storage can create one."""
+        if EMBEDDED not in storage:
+            return {}
+        question = "Also create a private CA, for mutual TLS and internal names? (yes or no)"
+        answer = "yes" if self.flags.wants_private_ca else ""
+        if not self.dialogue.ask("-private-ca", question, yes_or_no, answer=answer, default="no"):
+            return {}
+        return self.flags.private_issuers
 
     def storage(self, places: Places) -> Settings:
         """Ask for the storage."""
-        question = "Where are certificates stored? embedded, or the URL of your Vault or OpenBao"
+        question = "Where should certificates be stored? embedded (built in), or the URL of your Vault or OpenBao"
 
         def read(text: str) -> str:
             if text != EMBEDDED:
@@ -277,11 +312,11 @@ class Questions:
         url = self.dialogue.ask("-storage", question, read, answer=self.flags.storage, default=EMBEDDED)
         if not url:
             return {EMBEDDED: {"path": str(places.storage), "secret_file": str(places.secret)}}
-        role = f"The role ID of an AppRole there, which needs the policy in {shipped('vault-policy.hcl')}"
+        role = f"Role ID of the Vault AppRole, which needs the policy in {shipped('vault-policy.hcl')}"
         vault = {
             "url": url,
             "role_id": self.dialogue.ask("VAULT_ROLE_ID", role, str),
-            "secret_id": self.dialogue.ask("VAULT_SECRET_ID", "A secret ID of it", str),
+            "secret_id": self.dialogue.ask("VAULT_SECRET_ID", "Secret ID of the Vault AppRole", str),
             "secret_engine": "secret",
             "certificate_prefix": "certificates",
             "token_prefix": "tokens",
@@ -291,7 +326,7 @@ class Questions:
     def names(self) -> Sequence[str]:
         """Ask under which names the server is reached; none is a good answer."""
         question = (
-            "The name of this server, if it has one in DNS, such as acme.example.com: it gets a certificate for that"
+            "DNS name of this server, such as acme.example.com. The server orders its own TLS certificate for this name"
             " (Enter: none)"
         )
 
@@ -302,19 +337,21 @@ class Questions:
 
     def domain(self) -> str:
         """Ask for a domain to try the DNS provider with; empty for none."""
-        question = "A domain of yours to try this with: a TXT record is written, and removed again (Enter: later)"
+        question = (
+            "Domain for testing the DNS provider; a TXT record is created and deleted again (Enter: skip the test)"
+        )
         return self.dialogue.ask("-domain", question, str, answer=self.flags.domain, default="")
 
 
 def _name(text: str) -> str:
     if re.search(r"[\s/]", text):
-        raise ValueError("must have no spaces or slashes: it is part of URLs")
+        raise ValueError("must not contain spaces or slashes, because the issuer name is used in URLs")
     return text
 
 
 def _address(text: str) -> str:
     if "@" not in text:
-        raise ValueError("must be an e-mail address")
+        raise ValueError("must be an email address")
     return text
 
 

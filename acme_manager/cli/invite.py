@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.cli.dialogue import Dialogue, talk
-from acme_manager.cli.goflags import read_or_exit
+from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.clock import SystemClock
 from acme_manager.config import dotenv
 from acme_manager.config.flag import flag
@@ -38,14 +38,14 @@ _MEMBERS = "ring_members"
 class InviteFlags(InstallationFlags):
     """The flags of `invite`. What the server's own flags say is read from the server."""
 
-    server: str = flag("server", f"127.0.0.1:{PORT}", "Address of this node's server: host:port or URL.")
+    server: str = flag("server", f"127.0.0.1:{PORT}", "Address of the server running on this node: host:port or URL.")
 
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    number = next((place for place, word in enumerate(words) if word.startswith("-")), len(words))
-    flags = read_or_exit(InviteFlags, "acme-manager-server invite ADDRESS…", words[number:])
-    return talk(lambda: _run(flags, list(words[:number])))
+    addresses, flag_words = split_arguments(InviteFlags, words)
+    flags = read_or_exit(InviteFlags, "acme-manager-server invite", flag_words)
+    return talk(lambda: _run(flags, addresses))
 
 
 def _run(flags: InviteFlags, addresses: list[str]) -> int:
@@ -53,13 +53,13 @@ def _run(flags: InviteFlags, addresses: list[str]) -> int:
     places.require_writable()
     config = load(places.config, dotenv.overlay(os.environ, places.variables()), allow_unverified_plugins=True)
     members = OtherNode(flags.server).members()
-    question = "The addresses of the new nodes, as the others reach them, with blanks between them"
+    question = "Addresses at which the cluster can reach the new nodes, separated by spaces"
     present = [one.address for one in members]
 
     def read(text: str) -> list[str]:
         found = _addresses(text)
         if known := [one for one in found if one in present]:
-            raise ValueError(f"{', '.join(known)} is in the cluster already")
+            raise ValueError(f"{', '.join(known)} is already in the cluster")
         return found
 
     new = Dialogue().ask("ADDRESS", question, read, answer=" ".join(addresses))
@@ -75,11 +75,11 @@ def _run(flags: InviteFlags, addresses: list[str]) -> int:
     url = next((one.url for one in members if one.leader), members[0].url)
     for address, code in codes.items():
         host = parse_seed(address).host
-        print(f"\nOn {host}, until {expires.astimezone():%H:%M}:\n\n    acme-manager-server join {url}\n")
-        print(f"It asks for this code, which works once:\n\n    {code.text}")
+        print(f"\nRun this on {host} before {expires.astimezone():%H:%M}:\n\n    acme-manager-server join {url}\n")
+        print(f"The command asks for this one-time code:\n\n    {code.text}")
     others = other_members(present)
     if text != before and others:
-        print(f"\nCopy common.ring_members of {places.config} to {', '.join(others)}, too.")
+        print(f"\nCopy common.ring_members from {places.config} to the other nodes: {', '.join(others)}.")
     return 0
 
 
@@ -90,7 +90,7 @@ def _addresses(text: str) -> list[str]:
         try:
             address = seed.host if seed.lookup is SeedLookup.LITERAL else socket.gethostbyname(seed.host)
         except OSError:
-            raise ValueError(f"{seed.host} can't be looked up: write its IP address") from None
+            raise ValueError(f"{seed.host} can't be resolved in DNS: use its IP address instead") from None
         found.append(str(Seed(SeedLookup.LITERAL, address, seed.port)))
     return found
 

@@ -13,7 +13,7 @@ import msgspec
 
 from acme_manager.cli import storage
 from acme_manager.cli.dialogue import Dialogue, prompt, talk
-from acme_manager.cli.goflags import read_or_exit, refuse
+from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.cli.init import start_service
 from acme_manager.config.flag import flag
 from acme_manager.config.load import load
@@ -26,22 +26,20 @@ from acme_manager.setup.other_node import Bundle, OtherNode
 from acme_manager.storage.embedded.folder import StorageFolder, in_use
 
 _HAS_TLS = "-server.tls-"
-_PROGRAM = "acme-manager-server join HOST"
+_PROGRAM = "acme-manager-server join"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class JoinFlags(InstallationFlags):
     """The flags of `join`."""
 
-    instance_id: str = flag("ring.instance-id", "", "The server's, if it differs from the host name.")
+    instance_id: str = flag("ring.instance-id", "", "Unique name of this node in the cluster. Empty: the host name.")
 
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
-    host = words[0] if words and not words[0].startswith("-") else ""
-    flags = read_or_exit(JoinFlags, _PROGRAM, words[1:] if host else words)
-    if not host:
-        refuse(JoinFlags, _PROGRAM, "the address of a running node must follow the command, as `invite` prints it")
+    (host,), flag_words = split_arguments(JoinFlags, words)
+    flags = read_or_exit(JoinFlags, _PROGRAM, flag_words)
     return talk(lambda: _run(flags, host))
 
 
@@ -53,7 +51,11 @@ def _require_nothing(places: Places) -> None:
         steps.insert(0, "systemctl stop acme-manager")
     runs = not places.has_service and in_use(places.storage)
     if steps or runs:
-        told = f"this host has a server already. To give that up, and have the host join a cluster{', stop it' * runs}"
+        told = "this host already has a server. Before it can join a cluster, "
+        if runs:
+            told += "stop that server and run" if steps else "stop that server"
+        else:
+            told += "run"
         raise Conflict(f"{told}:\n\n    {' && '.join(steps)}\n" if steps else told)
 
 
@@ -63,8 +65,8 @@ def _run(flags: JoinFlags, host: str) -> int:
     _require_nothing(places)
     other, name = OtherNode(host), flags.instance_id or socket.gethostname()
     if any(one.id == name for one in other.members()):
-        raise Conflict(f"the cluster has a node '{name}': give this host another name, and run this again")
-    question, read = "The code that `invite` has printed", InvitationCode.read
+        raise Conflict(f"the cluster already has a node '{name}': rename this host or pass -ring.instance-id=NAME")
+    question, read = "One-time code printed by `acme-manager-server invite`", InvitationCode.read
     code = prompt("code", question, read) if sys.stdin.isatty() else read(sys.stdin.readline())
     bundle = msgspec.json.decode(code.open(other.take(code.id)), type=Bundle)
     written = bundle.unpack(places)
@@ -74,23 +76,24 @@ def _run(flags: JoinFlags, host: str) -> int:
     there = bool(wanted) and places.set_service_flags(wanted)
     print(f"\nWritten: {', '.join(map(str, [*written, *([places.defaults] if there else [])]))}")
     if config.embedded and not StorageFolder(config.embedded.path).is_new:
-        print("\nThis host has storage of its own, which would keep it from joining.")
+        print("\nThis host has old storage data, which must be moved aside before it can join.")
         storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
     if wanted and places.defaults and not there:
-        print(f"{places.defaults} stays as it is. Add these flags there: {shlex.join(wanted)}")
+        print(f"{places.defaults} was not changed. Add these flags to FLAGS in that file: {shlex.join(wanted)}")
     if missing := [one for one in bundle.elsewhere if not Path(one).exists()]:
-        print(f"The other nodes have further files, which you have to copy: {', '.join(missing)}")
+        print(f"Copy these files from another node to this host: {', '.join(missing)}")
     place = f" in FLAGS of {places.defaults}" if places.has_service else ""
     if other.url.startswith("https:") and not (config.tls.is_on or any(_HAS_TLS in one for one in (*present, *wanted))):
-        print(f"If the other nodes have flags {_HAS_TLS}…, copy the files in them, and start with the same{place}.")
+        print(f"If the other nodes use {_HAS_TLS}* flags, copy their TLS files and set the same flags{place}.")
     if not (fits := own_members(config.common.ring_members)):
         print(
-            f"None of the addresses in common.ring_members is one of this host: {', '.join(config.common.ring_members)}"
-            "\nAdd one, on all nodes. Behind NAT, which takes a Vault, add -ring.memberlist.bind-addr=0.0.0.0, and "
-            f"-ring.instance-addr=… with what others reach{place}."
+            f"None of the addresses in common.ring_members belongs to this host: "
+            f"{', '.join(config.common.ring_members)}\nAdd this host's address to that list on all nodes. Behind NAT "
+            "(only supported with Vault storage), set -ring.memberlist.bind-addr=0.0.0.0 and "
+            f"-ring.instance-addr=PUBLIC_ADDRESS{place}."
         )
     if fits and not missing and (there or not wanted) and start_service(places, Dialogue()):
-        print("The server runs, and joins the others.")
+        print("The server is running and joining the cluster.")
     else:
         print(f"\nStart the server:\n\n    {places.start(wanted)}")
     return 0

@@ -53,7 +53,9 @@ async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
     sums = ", ".join(f"{number} to {action}" for action, number in totals.totals.items())
     print(f"{sums}. Nothing has been changed.")
     if totals.totals[CleanupAction.REVOKE]:
-        print("Running nodes know more: what is revoked already goes, and what hosts still use stays.")
+        print(
+            "A real cleanup may differ: it deletes versions that are already revoked, and keeps those that hosts use."
+        )
 
 
 async def roll_over(config: Config, flags: Flags, name: str) -> None:
@@ -99,8 +101,8 @@ async def send_test(config: Config, flags: Flags, name: str) -> None:
             secrets.storage = await stack.enter_async_context(open_storage(config, flags, registry))
         attempt = await Notifier(registry, Settings(config), secrets, SystemClock()).test(name, "This command")
     if attempt.error:
-        raise MessageFailed(f"the test message for '{name}' was not sent: {attempt.error}")
-    said = f"the test message for '{name}' was accepted" + (f", but: {attempt.warning}" if attempt.warning else "")
+        raise MessageFailed(f"the test notification for '{name}' was not sent: {attempt.error}")
+    said = f"the test notification for '{name}' was accepted" + (f", but: {attempt.warning}" if attempt.warning else "")
     if not attempt.everybody:
         raise MessageFailed(said)
     print(said)

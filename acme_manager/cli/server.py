@@ -19,11 +19,13 @@ import structlog
 import trio
 
 from acme_manager import logs
-from acme_manager.build import manual, version_block
-from acme_manager.cli.failure import may_be_hidden, report
-from acme_manager.cli.goflags import HELP, read_or_exit, refuse, split_command
+from acme_manager.build import version_block
+from acme_manager.cli.commands import read_command_line
+from acme_manager.cli.failure import may_be_hidden, report, wants_sentences
+from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.cli.health import check_health
 from acme_manager.cli.installed import INSTALLED_SERVER
+from acme_manager.cli.server_commands import SERVER
 from acme_manager.cli.server_user import act_as_server
 from acme_manager.config import dotenv
 from acme_manager.config.document import read_document
@@ -33,7 +35,7 @@ from acme_manager.errors import Complaint, ConfigInvalid, EmbeddedStorageUnusabl
 from acme_manager.files import unreadable
 from acme_manager.systemd import Systemd
 
-PROGRAM = "acme-manager-server"
+PROGRAM = SERVER.name
 _FILES = 65_536  # that may be open, as in our systemd unit: each agent has a connection, and shells allow 1,024
 _LONGEST_BOOT = 120  # seconds until the network is there
 _THRESHOLDS = 10_000, 3
@@ -41,18 +43,8 @@ _THRESHOLDS = 10_000, 3
 
 Python's 700 are too few for a busy server. With its 10, one pass could go through 100,000 objects while all else waits.
 """
-COMMANDS = {
-    "backup": "Save everything that is in storage to this file, or to a new one in this folder.",
-    "restore": "Bring everything in this backup into storage.",
-}
-SETUP = {
-    "init": "Set up this host: write the configuration, or change it. It has its own -help.",
-    "invite": "Print a command that makes another host, at this address, a node of the cluster.",
-    "join": "Make this host a node of the cluster, as invite says.",
-    "api-key": "Replace an administrator's API key in the whole cluster. It has its own -help.",
-    "storage": "Show, save or repair the storage that comes with the server. It has its own -help.",
-}
-"""Commands with flags of their own, each in a module of that name, with `_` for `-`."""
+_MODULE_COMMANDS = frozenset({"init", "invite", "join", "api-key", "storage"})
+"""Commands that parse their flags themselves, each in a module of that name, with `_` for `-`."""
 _ROLL_OVER = "account_rollover"
 _ASKED = {
     _ROLL_OVER: ("offline", "roll_over"),
@@ -65,33 +57,30 @@ _ASKED = {
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the server and return its exit code. Raises SystemExit if the command line is invalid or asks for help."""
-    words = list(sys.argv[1:] if arguments is None else arguments)
-    if words and words[0] in SETUP:
-        return int(import_module(f"acme_manager.cli.{words[0].replace('-', '_')}").main(words[1:]))
-    command, files = "", list[str]()
-    given, others = split_command(Flags, PROGRAM, words, COMMANDS)
-    if given and given[0] in COMMANDS:
-        (command, *files), words = given, others
-    if set(words) & HELP:
-        print(f"{PROGRAM} [{' | '.join(f'{one} FILE' for one in COMMANDS)}] [flags]; without a command it serves.")
-        print(f"{PROGRAM} {' | '.join(SETUP)}: each has its own -help.")
-        print(f"The manual is in {manual('index.md').parent}.\n")
+    invocation = read_command_line(SERVER, sys.argv[1:] if arguments is None else arguments)
+    command = invocation.command
+    if command in _MODULE_COMMANDS:
+        subcommands = [subcommand.name for subcommand in invocation.path[2:]]
+        module = import_module(f"acme_manager.cli.{command.replace('-', '_')}")
+        return int(module.main([*subcommands, *invocation.words]))
+    files, words = split_arguments(Flags, invocation.words)
     flags = read_or_exit(Flags, PROGRAM, words)
-    if command or flags.health or flags.config_check or flags.account_rollover or _prints(flags):  # no server is wanted
-        flags = INSTALLED_SERVER.read(Flags, PROGRAM, words)
-    if flags.version:
+    if flags.version or command == "version":
         print(version_block(PROGRAM), end="")
         return 0
+    prints = bool(command) or flags.config_check or _prints(flags)
+    is_service = not (prints or flags.health or flags.account_rollover)
+    if not is_service:
+        flags = INSTALLED_SERVER.read(Flags, PROGRAM, words)
     if flags.health:
         return check_health(flags)
-    if command and len(files) != 1:
-        refuse(Flags, PROGRAM, f"one file must follow the command: {PROGRAM} {command} FILE [flags]")
-    prints = command or flags.config_check or _prints(flags)
-    logs.configure(flags.log_level, flags.log_format, sys.stderr.buffer if prints else None)
+    stream = sys.stderr.buffer if prints else sys.stdout.buffer
+    sentences = wants_sentences(flags.log_format, stream)
+    logs.configure(flags.log_level, flags.log_format, stream, sentences=sentences and not is_service)
     try:
         return _run(flags, command, *files)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
-        return report(structlog.get_logger(__name__), error)
+        return report(structlog.get_logger(__name__), error, sentences=sentences)
 
 
 def _allow_files() -> None:
@@ -128,7 +117,9 @@ def _run(flags: Flags, command: str, file: str = "") -> int:
     config = load(flags.config_path, environ, allow_unverified_plugins=flags.allow_unverified_plugins)
     for plugin in config.common.plugins:
         if not plugin.checksum:
-            structlog.get_logger(__name__).warning("plugin without checksum accepted", plugin=plugin.name)
+            structlog.get_logger(__name__).warning(
+                "plugin has no checksum and runs unverified; add its checksum to common.plugins", plugin=plugin.name
+            )
     act_as_server(config, for_good=not (flags.account_rollover or _prints(flags)))
     if asked := next((one for one in _ASKED if getattr(flags, one)), ""):
         module, function = _ASKED[asked]
@@ -159,7 +150,9 @@ def _with_network(flags: Flags, members: Sequence[str]) -> Flags:
         if not lacks_network(found):
             break
         if not second:
-            structlog.get_logger(__name__).warning("waiting for the network", most=f"{_LONGEST_BOOT} s")
+            structlog.get_logger(__name__).warning(
+                "waiting for the network: this host has no IP address yet", most=f"{_LONGEST_BOOT} s"
+            )
         Systemd().starting("waiting for the network: this host has no address yet")
         time.sleep(1)
         found = with_members(flags, members)
@@ -230,6 +223,6 @@ def _check(flags: Flags, process: Mapping[str, str]) -> int:
         print("\n".join(map(str, complaints)))
         return 1
     if is_exposed(config.tls, flags):
-        _say_warning(Complaint("tls", f"is missing: {EXPOSED}. To switch it on: {REMEDY}"))
+        _say_warning(Complaint("tls", f"is missing: {EXPOSED}. To enable TLS: {REMEDY}"))
     print("config file is valid")
     return 0

@@ -42,7 +42,8 @@ def act_as_server(config: Config, *, for_good: bool = False) -> None:
         os.setresuid(user, user, user if for_good else _ROOT)
     except PermissionError:  # root without its usual rights, as in some containers
         return
-    _log.info("started by root, and goes on as the user of the server", user=user_name(user))
+    log = _log.info if for_good else _log.debug  # the output of a command should not begin with this line
+    log("started as root; switched to the server's user", user=user_name(user))
 
 
 def _owner(config: Config, *, certain: bool) -> os.stat_result:

@@ -41,7 +41,7 @@ from acme_manager.setup.web_servers.key_types import KeyPolicy, algorithm_of, ke
 _CODE = "ACME_MANAGER_CODE"
 _NONE = "none"
 _EVERYWHERE = {"127.0.0.1", "[::1]"}  # where a web server is looked at that listens at all addresses
-_WITHOUT_SERVICE = "No service runs the agent here: have cron run `acme-manager-client -client.once` as root each hour."
+_WITHOUT_SERVICE = "The agent has no service here. For renewals, run `acme-manager-client -client.once` hourly as root."
 _DISPLACED = (
     "{file} is no longer served for {name}. The agent keeps that file up to date for other services: if nothing "
     "needs it, delete that certificate on the server, and then remove its entry from the agent's configuration."
@@ -70,8 +70,10 @@ def those_here() -> Mapping[str, WebServer]:
 class SetupFlags:
     """The flags of `setup`."""
 
-    server: str = flag("server", "", "Address of the server, as its page says: https://HOST:8989.")
-    pinned_key: str = flag("pinned-key", "", "The server's key, sha256//…; empty: a CA vouches for it.")
+    server: str = flag("server", "", "URL of the ACME Manager server, such as https://HOST:8989.")
+    pinned_key: str = flag(
+        "pinned-key", "", "The server's public key pin (sha256//…). Empty: verify the server with the system's CAs."
+    )
     client_cert_file: str = flag(
         CERT_FLAG, "", "Client certificate with its chain (PEM), if the server requires one. The agent keeps using it."
     )
@@ -79,11 +81,13 @@ class SetupFlags:
     web_server: str = flag(
         "web-server",
         "",
-        f"The one that is to use the certificate: {', '.join(WEB_SERVERS)}, or {_NONE}. Empty: the one that is here.",
+        f"Web server to configure: {', '.join(WEB_SERVERS)}, or {_NONE}. Empty: detected automatically.",
     )
-    yes: bool = flag("yes", False, "Change the web server's files and reload it without asking.")
-    undo: bool = flag("undo", False, "Take back what the latest set-up has changed on this host.")
-    root: str = flag("root", "/", "Folder for the agent's files, to try this.", common=False)
+    yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
+    undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
+    root: str = flag(
+        "root", "/", "Write the agent's files below this directory instead of /, for testing.", common=False
+    )
 
 
 def main(words: Sequence[str]) -> int:
@@ -97,14 +101,14 @@ def _run(flags: SetupFlags) -> int:
     places.require_writable()
     if flags.undo:
         return undo(places, ask, yes=flags.yes)
-    url = ask.ask("-server", "The address of the server", str, answer=flags.server).rstrip("/")
-    code = ask.ask(_CODE, "The code that the server's page shows", InvitationCode.read).text
+    url = ask.ask("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
+    code = ask.ask(_CODE, "Enrollment token from the install command in the web UI", InvitationCode.read).text
     host = ThisHost(places=places, url=url, tls=_tls_settings(flags, places))
     offer = host.use(code)
     try:
         plan = _plan(_web_server(flags.web_server, ask), offer, places)
         if plan.change and not _is_agreed(plan, offer.names[0], ask, yes=flags.yes):
-            print("Nothing has changed, and the code can still be used.")
+            print("Nothing was changed. The install command can still be used.")
             return 1
     except AcmeManagerError as error:
         with suppress(AcmeManagerError):  # the server's page says why the code, which still works, was not used
@@ -117,14 +121,14 @@ def _run(flags: SetupFlags) -> int:
             places.write_client_certificate(host.tls.client_cert_file, host.tls.client_key_file)
         others = _carry_out(plan, offer.names[0], host)
     where = f"{plan.server.facts.name} serves it" if plan.server else f"its files: {' '.join(plan.paths)}"
-    print(f"\n{offer.names[0]} is installed{', and renewed from now on' if places.has_service else ''}; {where}.")
+    print(f"\n{offer.names[0]} is installed{' and renews automatically' if places.has_service else ''}; {where}.")
     if not places.has_service:
         print(_WITHOUT_SERVICE)
     lineages = certbot.superseded_lineages(places.path, offer.names, plan.change.previous if plan.change else ())
     if lineages:
         print("", *certbot.how_to_stop(places.path, lineages), sep="\n")
     if others:
-        print("\nSomething else is wrong on this host:", *others, sep="\n")
+        print("\nThe agent also reported these problems on this host:", *others, sep="\n")
     return 0
 
 
@@ -179,11 +183,11 @@ def _require_able(server: WebServer, check: str) -> None:
     """Raise Conflict if it would accept its files, and not run with them: Apache from the reload on, nginx later."""
     name, (host, _, port) = server.facts.name, check.rpartition(":")
     if SYSTEMD.is_dir() and not server.is_running:
-        raise Conflict(f"{name} is not running: start it, and run the line again")
+        raise Conflict(f"{name} is not running: start it, and run the install command again")
     with suppress(CommandFailed):  # without ss, nobody can tell
         there = run(["ss", "-ltnp", f"sport = :{port}"]) if host in _EVERYWHERE else ""
         if "LISTEN" in there and not any(f'"{one}"' in there for one in server.names):
-            raise Conflict(f"{name} can't serve TLS, as something else has port {port}: `ss -ltnp` shows what")
+            raise Conflict(f"{name} can't serve TLS: another process uses port {port}. Find it with `ss -ltnp`")
 
 
 def _facts(plan: Plan, name: str, places: AgentPlaces) -> SetUpFacts:
@@ -201,11 +205,11 @@ def _is_agreed(plan: Plan, name: str, ask: Dialogue, *, yes: bool) -> bool:
     """Show what would change on this host, and ask whether it may."""
     assert plan.server is not None
     assert plan.change is not None
-    print(f"\n{plan.server.facts.name} is to serve {name}:")
+    print(f"\n{plan.server.facts.name} needs these changes to serve {name}:")
     show(plan.change.edits)
     for note in plan.notes:
         print(f"\n{note}")
-    question = f"Install the agent's files, and reload {plan.server.facts.name} to serve {name} like this?"
+    question = f"Install the certificate for {name}, apply these changes and reload {plan.server.facts.name}?"
     default = "yes" if ask.at_terminal else None
     return ask.ask("-yes", question, yes_or_no, answer="yes" if yes else "", default=default)
 
@@ -254,8 +258,8 @@ class ThisHost:
         except NotAuthenticated as error:
             if not self.places.is_of(self.url):
                 raise Conflict(
-                    f"this host has an agent already, whose token {self.url} refuses ({error}): if nothing needs that "
-                    f"agent, `rm {self.places.config} {self.places.token}`, and run the line again"
+                    f"this host already has an agent, and {self.url} rejects its token ({error}). If that agent is no "
+                    f"longer needed, run `rm {self.places.config} {self.places.token}`, then the install command again"
                 ) from None
         return trio.run(ask)  # the host was removed there, and comes back
 
@@ -285,16 +289,20 @@ def _web_server(wanted: str, ask: Dialogue) -> WebServer | None:
     here = [wanted] if wanted in WEB_SERVERS and WEB_SERVERS[wanted].is_here else list(those_here())
     if not here:
         raise Conflict(
-            f"this host has none of {', '.join(one.facts.name for one in WEB_SERVERS.values())}: install one, and run "
-            f"the line again, or end it with `sudo sh -s -- -web-server={_NONE}` to get only the files"
+            f"this host has none of {', '.join(one.facts.name for one in WEB_SERVERS.values())}. Install one and run "
+            "the install command again. To get only the certificate files, end the install command with "
+            f"`sudo sh -s -- -web-server={_NONE}`"
         )
 
     def read(text: str) -> str:
         if text not in here:
-            raise ValueError(f"'{text}' is not here: {', '.join(here)}")
+            raise ValueError(f"'{text}' was not found on this host; choose one of: {', '.join(here)}")
         return text
 
-    question, only = f"Which one is to use it: {', '.join(here)}?", here[0] if len(here) == 1 else ""
+    question, only = (
+        f"Which web server should use the certificate: {', '.join(here)}?",
+        here[0] if len(here) == 1 else "",
+    )
     return WEB_SERVERS[ask.ask("-web-server", question, read, answer=wanted or only)]
 
 
@@ -305,15 +313,15 @@ def undo(places: AgentPlaces, ask: Dialogue, *, yes: bool) -> int:
     """
     known = latest(places.kept)
     if not known:
-        raise Conflict(f"there is nothing to take back: {places.kept} has no set-up")
+        raise Conflict(f"there is nothing to undo: no setup is recorded in {places.kept}")
     done, facts = known[0], known[0].facts
     server, own = WEB_SERVERS.get(facts.web_server), done.own()
     edits = done.edits() if server and server.is_here else ()
-    print(f"\nThis takes back the set-up for {facts.name}. Whatever somebody has changed since stays.")
+    print(f"\nThis undoes the setup for {facts.name}. Changes made since then are kept.")
     show(edits)
     default = "yes" if ask.at_terminal else None
-    if not ask.ask("-yes", "Do that?", yes_or_no, answer="yes" if yes else "", default=default):
-        print("Nothing has changed.")
+    if not ask.ask("-yes", "Undo the setup?", yes_or_no, answer="yes" if yes else "", default=default):
+        print("Nothing was changed.")
         return 1
     if server and (edits or (server.is_here and server.is_running)):  # somebody may have undone them by hand
         server.apply(Change(edits=edits, check=""))
@@ -350,16 +358,16 @@ def is_enabled() -> bool:
 
 def _say(places: AgentPlaces, earlier: Sequence[KeptSetUp], *, is_free: bool) -> None:
     if not is_free:
-        print(f"\nThe agent stays as it is: somebody has changed {places.config.parent} since.")
+        print(f"\nThe agent's files in {places.config.parent} were kept, because they changed after the setup.")
     elif places.config.exists():
-        print("\nThe agent goes on as before that.")
+        print("\nThe agent continues with its previous configuration.")
     else:
         print(
-            "\nThe agent has ended. The certificates with their keys stay, but are not renewed: remove "
-            f"{places.certificates()} if nothing uses them.\nIts token can be ended on the server's page Hosts."
+            "\nThe agent is stopped. Its certificates and keys remain, but are no longer renewed: remove "
+            f"{places.certificates()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
         )
     if earlier:
-        print(f"There is an earlier set-up, for {earlier[0].facts.name}: to take that back, repeat this.")
+        print(f"To also undo the earlier setup for {earlier[0].facts.name}, run this command again.")
 
 
 def _remove_package(places: AgentPlaces) -> None:

@@ -10,6 +10,7 @@ from importlib import import_module
 
 _STDOUT = 1
 _HEALTH = frozenset({"-health", "--health"})
+_HELP = frozenset({"help", "h", "help-all"})
 INTERRUPTED = 130  # what a shell reports for a program that SIGINT has ended
 
 
@@ -29,9 +30,9 @@ def _start(name: str) -> int:
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 ourselves
     code = 0
     try:
-        if sys.argv[1:] in (["-version"], ["--version"]):
+        if sys.argv[1:] in (["version"], ["-version"], ["--version"]):
             print(import_module("acme_manager.build").version_block(f"acme-manager-{name}"), end="")
-        elif name == "server" and not _HEALTH.isdisjoint(sys.argv):
+        elif name == "server" and _is_health_check(sys.argv[1:]):
             code = int(import_module("acme_manager.cli.health").main())
         else:
             gc.disable()  # scanning modules for garbage again and again would take a sixth of the agent's start
@@ -46,6 +47,10 @@ def _start(name: str) -> int:
         pass
     reader_is_gone()  # so that Python does not complain when it writes the rest
     return code
+
+
+def _is_health_check(words: list[str]) -> bool:
+    return not _HEALTH.isdisjoint(words) and _HELP.isdisjoint(word.lstrip("-") for word in words)
 
 
 def reader_is_gone() -> bool:

@@ -12,11 +12,10 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.cli.dialogue import beside, talk
-from acme_manager.cli.goflags import HELP, split_command, usage
+from acme_manager.cli.goflags import split_arguments
 from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.cli.server_user import act_as_server, as_invoker, in_folder, open_named
 from acme_manager.clock import SystemClock
-from acme_manager.config.flag import flags_of
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import Complaint, ConfigInvalid, Conflict, InvalidRequest, NotFound
@@ -37,52 +36,23 @@ from acme_manager.storage.errors import ErrorResponse, NoResponse
 from acme_manager.storage.vault import open_vault
 
 PROGRAM = "acme-manager-server storage"
-ACTIONS = {
-    "status": "Show the nodes of the storage, and what is wrong; the exit code is 1 if something is.",
-    "create": "Create the storage of a new cluster without the members that can't be reached.",
-    "forget": "Remove a node that is gone for good.",
-    "snapshot": "Save the whole storage to this file, or to a new one in this folder.",
-    "restore": "Replace the whole storage by this snapshot, after saving what it has.",
-    "ca-request": "Write the request for a certificate of the house's CA by your own root to this file.",
-    "ca-signed": "Use what your root has signed: a certificate, in a file with the root's and its CRL, or a new CRL.",
-    "reset": "Set the data of this node aside, so that it joins the others again. The server must not run.",
-}
-_ARGUMENTS = {"forget": "ADDRESS", **dict.fromkeys(("snapshot", "restore", "ca-request", "ca-signed"), "FILE")}
-_FLAGS = ("config-path", "env-config-path", "ring.instance-addr", "ring.instance-port", "ring.join-members")
 _RESTORED = 60.0  # seconds
 
 
 def main(words: Sequence[str]) -> int:
-    """Run a command, and return its exit code."""
-    given, others = split_command(Flags, PROGRAM, words, ACTIONS)
-    if set(words) & HELP:
-        print(_help(), end="")
-        return 0
-    flags = INSTALLED_SERVER.read(Flags, PROGRAM, others)
-    action, *arguments = given or [""]
-    if action not in ACTIONS or len(arguments) != (action in _ARGUMENTS):
-        wanted = _form(action) if action in ACTIONS else f"{PROGRAM} {' | '.join(ACTIONS)}"
-        print(_help(), flush=True)
-        print(f"write: {wanted}", file=sys.stderr)
-        return 2
+    """Run a storage command, and return its exit code. `read_command_line` has checked the words."""
+    (action, *arguments), flag_words = split_arguments(Flags, words)
+    flags = INSTALLED_SERVER.read(Flags, PROGRAM, flag_words)
     return talk(lambda: trio.run(_run, action, arguments, flags))
-
-
-def _form(action: str) -> str:
-    return f"{PROGRAM} {action} {_ARGUMENTS.get(action, '')}".rstrip()
-
-
-def _help() -> str:
-    """Return the commands, and those of the server's flags that they depend on. They accept all of them."""
-    commands = "".join(f"{_form(action)}\n\t{help}\n" for action, help in ACTIONS.items())
-    flags = [flag for flag in flags_of(Flags) if flag.name in _FLAGS]
-    return f"{commands}\nGive them the same flags as the server. {usage(PROGRAM, flags, everything=True)}"
 
 
 async def _run(action: str, arguments: list[str], flags: Flags) -> int:
     config = Sources.of(flags, os.environ).read(strict=False)
     if config.embedded is None and action != "ca-signed":  # a Vault may lack the CRL of its root, too
-        raise ConfigInvalid(flags.config_path, [Complaint("storage.embedded", "is missing: storage is not embedded")])
+        raise ConfigInvalid(
+            flags.config_path,
+            [Complaint("storage.embedded", "is missing: this command only works with embedded storage")],
+        )
     act_as_server(config)
     flags = with_members(flags, config.common.ring_members)
     if action in _APART:
@@ -101,18 +71,18 @@ async def _run(action: str, arguments: list[str], flags: Flags) -> int:
                 return 0 if well else 1
             case "create":
                 missing = await administration.create(node)
-                print("The storage is created" + (f"; {listed(missing)} can join it later" if missing else ""))
+                print("Storage was created" + (f"; {listed(missing)} can join it later" if missing else ""))
                 command = HostCommand("storage create", "storage.create", detail=", ".join(missing))
                 await leave(config.vault, command.entry())  # not before: there was no storage
             case "forget":
                 async with noted(config.vault, HostCommand("storage forget", "storage.forget", arguments[0])):
                     await administration.forget(keeper, arguments[0])
-                    print(f"{arguments[0]} no longer belongs to the storage")
+                    print(f"{arguments[0]} was removed from the storage cluster")
             case "snapshot":
                 file = in_folder(Path(arguments[0]), snapshot_name(SystemClock().now()))
                 async with noted(config.vault, HostCommand("storage snapshot", "storage.snapshot", str(file))):
                     await administration.save_snapshot(node, file, as_invoker)
-                said = "It can be read only with the storage secret: keep a copy of that elsewhere"
+                said = "Restoring it requires the storage secret, so keep a copy of the secret in a separate place"
                 print(f"{file} written and verified. {said}", file=beside(file))
             case "restore":
                 async with noted(config.vault, _restoring(Path(arguments[0]))):
@@ -122,8 +92,8 @@ async def _run(action: str, arguments: list[str], flags: Flags) -> int:
 
 def _not_answering(path: Path) -> Conflict | NotFound:
     if in_use(path):
-        return Conflict(f"the server runs, but not its storage in {path}: /ready and its log say why")
-    return NotFound(f"no server runs with its storage in {path}: start it first")
+        return Conflict(f"the server is running, but its storage in {path} is not: see /ready and the server log")
+    return NotFound(f"no server is running on the storage in {path}: start the server first")
 
 
 async def _restore(node: StorageNode, keeper: Keeper, file: Path) -> None:
@@ -131,7 +101,7 @@ async def _restore(node: StorageNode, keeper: Keeper, file: Path) -> None:
     kept = node.folder.path / snapshot_name(SystemClock().now())
     await administration.save_snapshot(node, kept)
     await administration.restore_snapshot(node, file, open_named)
-    print(f"The storage of all nodes is as the snapshot has it. What it had before is in {kept}")
+    print(f"The snapshot was restored on all nodes. The previous data was saved to {kept}")
     with trio.move_on_after(_RESTORED):
         while True:
             with suppress(NoResponse, ErrorResponse):
@@ -139,7 +109,7 @@ async def _restore(node: StorageNode, keeper: Keeper, file: Path) -> None:
                 break
             await trio.sleep(0.5)
         if (await keeper.health()).cluster_id != before:
-            print("It is from another cluster: stop the servers of all nodes, and then start them again")
+            print("The snapshot is from another cluster: stop the server on all nodes, then start them again")
 
 
 def _restoring(file: Path) -> HostCommand:
@@ -153,7 +123,7 @@ async def _begin_with(node: StorageNode, config: Config, flags: Flags, file: Pat
         noted(config.vault, _restoring(file)),
     ):
         await administration.restore_snapshot(node, file, open_named)
-    print("This node has what the snapshot has. Start its server, and then the others, whose storage must be empty")
+    print("The snapshot was restored. Start the server here first, then on the other nodes, with empty storage")
     return 0
 
 
@@ -163,16 +133,17 @@ async def _reset(config: Config, flags: Flags) -> int:
     async with open_storage_folder(path) as folder:
         node = await storage_node(embedded, flags, folder)
         if (completed := folder.completed) is None:
-            raise NotFound(f"there is no data in {path}")
+            raise NotFound(f"there is no storage data in {path}, so there is nothing to reset")
         if not await administration.others_work(node):
             raise Conflict(
-                "this node may have the only copy of the data: no others have a storage that works without it. Start "
-                f"them, do what `{PROGRAM} status` says there; or, to begin anew, move what is in {path} away on each"
+                "reset refused: this node may have the only copy of the data, because the other nodes have no working "
+                f"storage. Start them, and follow the advice of `{PROGRAM} status` there. To discard all data "
+                f"instead, move the contents of {path} away on every node"
             )
         kept = folder.set_aside(completed)
         command = HostCommand("storage reset", "storage.reset", str(kept))
         outbox_journal(config.common.rootpath_certificate, name_of(flags)).add(command.entry())  # for the next start
-    print(f"The data is in {kept}. Start the server: it joins the others")
+    print(f"The old data was moved to {kept}. Start the server to rejoin the cluster")
     return 0
 
 
@@ -182,8 +153,11 @@ async def _request(config: Config, _flags: Flags, file: Path) -> int:
         request = await request_intermediate(storage, config.vault.certificate_prefix)
     with replacement(file, as_invoker) as written:
         written.write(request.encode())
-    told = "Have your root sign it as a CA (keyUsage: keyCertSign, cRLSign), add the root's certificate and CRL, in PEM"
-    print(f"{file} written. {told}, and run: {_form('ca-signed')}", file=beside(file))
+    print(
+        f"{file} written. Sign this CSR with your root CA as a CA certificate (keyUsage: keyCertSign, cRLSign). Put "
+        f"the result, the root certificate and the root's CRL in one PEM file, and run: {PROGRAM} ca-signed FILE",
+        file=beside(file),
+    )
     return 0
 
 
@@ -198,7 +172,7 @@ async def _use_signed(config: Config, _flags: Flags, file: Path) -> int:
         warnings = await use_intermediate(storage, config.vault.certificate_prefix, text, SystemClock().now())
     for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
-    print("The server has it within an hour, or once it is restarted. A new CA signs up to a week later")
+    print("Imported. The server loads it within an hour, or on restart. A new CA starts signing within a week")
     return 0
 
 

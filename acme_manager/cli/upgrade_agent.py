@@ -47,12 +47,12 @@ async def fetch_script(runner: Runner) -> str:
     access = await trio.to_thread.run_sync(runner.access, common)
     if not access.verified:
         raise UpgradeRefused(
-            "the agent is not upgraded from an unverified server: replace -client.tls-skip-verify by "
+            "upgrade refused because the server is unverified: replace -client.tls-skip-verify with "
             "-client.tls-pinned-key or -client.tls-ca-file"
         )
     for url in map(urlsplit, access.urls):
         if url.scheme != "https" and not is_loopback(url.hostname or ""):
-            raise UpgradeRefused(f"the agent is not upgraded without TLS: use https:// for {url.hostname}")
+            raise UpgradeRefused(f"upgrade refused without TLS: use https:// for {url.hostname} in the server URL")
     async with runner.manager(common) as manager:
         return await manager.upgrade_script()
 

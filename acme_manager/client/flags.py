@@ -12,20 +12,6 @@ from acme_manager.files import read_value
 
 DEFAULT_URL = "http://localhost:8989/api/v1"
 UNLIMITED = "unlimited"
-COMMANDS = {
-    "status": "Print the certificates of this host: days left, next renewal, what is to be done.",
-    "list": "Print the certificates that the server has for this token.",
-    "get": "Print the PEM of a certificate and its chain.",
-    "renew": "Renew certificates now.",
-    "acme-key": "Print what to enter at an ACME client that is to order at the server with this token.",
-    "revoke": "Revoke certificates and delete them on the server, after asking.",
-    "delete": "Delete certificates on the server and their files on this host, after asking.",
-    "report": "Send the certificates in files, folders or nmap's XML output to the server, for discovery.",
-    "deliver": "Deliver certificates to destinations now; with -dry-run, test the log-in and say what would change.",
-    "upgrade": "Install the server's version of the agent, if that is newer; with -dry-run, only compare them.",
-}
-SETUP = {"setup": "Set up this host with a code, as the server's page says. It has its own -help."}
-"""A command with flags of its own."""
 PASSWORD_HINT = "To read protected files as they are, save the password in a file and add -password-file=FILE."  # noqa: S105
 _SOON = 0.001  # the shortest interval; zero would be a busy loop
 
@@ -38,10 +24,10 @@ class ClientFlags:
     log_format: str = flag("log.format", "logfmt", "Log format: logfmt or json. Anything else means logfmt.")
 
     listen_address: str = flag(
-        "server.listen-address", ":8989", "Address to serve /metrics on: host:port, or :port. Empty: none."
+        "server.listen-address", ":8989", "Address to serve /metrics on: host:port, or :port. Empty: disabled."
     )
-    tls_cert_file: str = flag("server.tls-cert-file", "", "TLS certificate chain for /metrics.")
-    tls_key_file: str = flag("server.tls-key-file", "", "TLS key for /metrics.")
+    tls_cert_file: str = flag("server.tls-cert-file", "", "File with the TLS certificate and chain for /metrics.")
+    tls_key_file: str = flag("server.tls-key-file", "", "File with the TLS private key for /metrics.")
     http_read_timeout: int = flag(
         "server.http-read-timeout", 300, "Seconds that a connection for /metrics may be idle.", low=1
     )
@@ -50,31 +36,38 @@ class ClientFlags:
     )
 
     pull_only: bool = flag(
-        "client.pull-only", False, "Only install what the server has: no run changes anything there."
+        "client.pull-only",
+        False,
+        "Only install certificates that exist on the server. The agent does not create, change or delete any there.",
     )
     manager_url: str = flag(
         "client.manager-url",
         DEFAULT_URL,
-        "URL of the server's API, ending in /api/v1; several are separated by commas. If not set: ACME_MANAGER_URL.",
+        "URL of the server's API, ending in /api/v1. Separate several with commas. Or set ACME_MANAGER_URL.",
     )
     manager_token: str = flag(
         "client.manager-token",
         "",
-        "The API token. Every user of the host can see it here: prefer -client.token-file or ACME_MANAGER_TOKEN.",
+        "API token. Other users can see it in the process list, so prefer -client.token-file or ACME_MANAGER_TOKEN.",
     )
     token_file: str = flag("client.token-file", "", "File with the API token; read on every run.")
-    tls_ca_file: str = flag("client.tls-ca-file", "", "CAs to trust for the server's certificate.")
+    tls_ca_file: str = flag(
+        "client.tls-ca-file", "", "File with the CA certificates used to verify the server's TLS certificate."
+    )
     tls_pinned_key: str = flag(
         "client.tls-pinned-key",
         "",
-        "The key of the server, sha256//…, as its init prints it: no CA has to vouch for it. Several with commas.",
+        "Trust the server by its public key pin (sha256//…, printed by the server's init) instead of by a CA. "
+        "Separate several with commas.",
     )
-    client_cert_file: str = flag("client.tls-cert-file", "", "TLS client certificate.")
-    client_key_file: str = flag("client.tls-key-file", "", "TLS key of the client certificate.")
+    client_cert_file: str = flag(
+        "client.tls-cert-file", "", "File with a TLS client certificate, if the server requires one."
+    )
+    client_key_file: str = flag("client.tls-key-file", "", "File with the private key of the TLS client certificate.")
     tls_skip_verify: bool = flag(
         "client.tls-skip-verify", False, "Do not verify the server's certificate. For tests only."
     )
-    config_path: str = flag("client.config-path", "client-config.yml", "Configuration file.")
+    config_path: str = flag("client.config-path", "client-config.yml", "Path of the agent's configuration file.")
     check_config_interval: float = flag(
         "client.check-config-interval",
         300.0,
@@ -86,27 +79,40 @@ class ClientFlags:
         False,
         "Remove files that the agent wrote for certificates that are neither on the server nor in the configuration.",
     )
-    cleanup_interval: float = flag("client.cleanup-interval", 1800.0, "How often to remove such files.", low=_SOON)
+    cleanup_interval: float = flag(
+        "client.cleanup-interval",
+        1800.0,
+        "With -client.cleanup-enabled: how often to remove the files of deleted certificates.",
+        low=_SOON,
+    )
     max_deletions: str = flag(
         "client.max-deletions",
         "1",
-        "How many certificates a run may delete; if more are due, it deletes none. A number, or unlimited.",
+        "Maximum number of certificates that one run may delete, or 'unlimited'. If more are due, none is deleted.",
     )
-    once: bool = flag("client.once", False, "Make one run, then exit with its code.")
-    dry_run: bool = flag("dry-run", False, "Print what a run would do and why, then exit.")
+    once: bool = flag(
+        "client.once", False, "Request, renew and install certificates once, then exit. Useful with cron."
+    )
+    dry_run: bool = flag(
+        "dry-run", False, "Print what the agent would change and why, then exit without changing anything."
+    )
     import_from: str = flag(
-        "import", "", "Import certificates and keys from this folder, such as that of certbot, then exit.", low=1
+        "import", "", "Import certificates and keys from this directory, such as /etc/letsencrypt, then exit.", low=1
     )
     password_file: str = flag(
         "password-file", "", "For -import and report: file with the password of PKCS#12 files and encrypted keys."
     )
     json: bool = flag("json", False, "Print JSON instead of tables.")
-    yes: bool = flag("yes", False, "Revoke and delete without asking for confirmation; renew even if a check objects.")
-    config_check: bool = flag("config-check", False, "Check the configuration file, then exit.")
+    yes: bool = flag(
+        "yes",
+        False,
+        "Do not ask for confirmation in revoke and delete. In renew, order even if the preflight check fails.",
+    )
+    config_check: bool = flag("config-check", False, "Validate the configuration file, then exit.")
     config_check_lenient: bool = flag(
         "config-check.lenient",
         False,
-        "Let -config-check only warn of what the agent accepts although it doesn't do what it says, as for a reload.",
+        "With -config-check: fail only for errors that stop the agent from starting, and warn about the rest.",
         common=False,
     )
     version: bool = flag("version", False, "Print the version, then exit.")

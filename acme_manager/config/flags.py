@@ -11,7 +11,7 @@ from acme_manager.config.flag import Flag, FlagValue, flag, flag_group
 from acme_manager.errors import wrong_flag
 
 PREFIX = "ring.memberlist."
-_NO_EFFECT = "no effect, accepted for existing unit files."
+_NO_EFFECT = "has no effect; accepted so that existing unit files keep working."
 _SOON = 0.001  # the shortest interval, to prevent accidental busy loops
 
 
@@ -25,8 +25,8 @@ def _ignored(name: str, default: FlagValue) -> Flag:
 
 
 MEMBERLIST_FLAGS = (
-    _flag("nodename", "", "name of this node. Empty: the instance ID."),
-    _flag("randomize-node-name", True, "no effect: a node keeps its name."),
+    _flag("nodename", "", "name of this node. Empty: the value of -ring.instance-id."),
+    _flag("randomize-node-name", True, "has no effect; a node always keeps its name."),
     _flag("stream-timeout", 2.0, "timeout for a TCP exchange with another node.", low=_SOON),
     _flag(
         "retransmit-factor",
@@ -35,17 +35,17 @@ MEMBERLIST_FLAGS = (
         low=1,
     ),
     _flag("join", (), "a node to join, as host:port; may be given several times."),
-    _flag("min-join-backoff", 1.0, "first pause between attempts to join.", low=_SOON),
-    _flag("max-join-backoff", 60.0, "longest pause between attempts to join.", low=_SOON),
+    _flag("min-join-backoff", 1.0, "initial delay between attempts to join the cluster.", low=_SOON),
+    _flag("max-join-backoff", 60.0, "maximum delay between attempts to join the cluster.", low=_SOON),
     _ignored("max-join-retries", 10),
     _ignored("abort-if-fast-join-fails", False),
     _ignored("abort-if-join-fails", False),
     _flag("rejoin-interval", 60.0, "how often to rejoin, to heal a split cluster. 0: never.", low=0),
     _flag("left-ingesters-timeout", 300.0, "how long to remember nodes that have left.", low=0),
     _ignored("obsolete-entries-timeout", 30.0),
-    _flag("leave-timeout", 20.0, "timeout for telling other nodes that this one leaves, at most 2s.", low=0),
+    _flag("leave-timeout", 20.0, "timeout for announcing a shutdown to other nodes, capped at 2s.", low=0),
     _flag("gossip-interval", 0.2, "how often to send new messages.", low=_SOON),
-    _flag("gossip-nodes", 3, "number of nodes to send them to each time.", low=1),
+    _flag("gossip-nodes", 3, "number of nodes that each round of messages is sent to.", low=1),
     _flag("pullpush-interval", 30.0, "how often to exchange the full state with another node.", low=0),
     _flag("gossip-to-dead-nodes-time", 30.0, "how long to keep sending to dead nodes.", low=0),
     _flag(
@@ -57,20 +57,24 @@ MEMBERLIST_FLAGS = (
     _ignored("message-history-buffer-bytes", 0),
     _ignored("compression-enabled", True),
     _ignored("notify-interval", 0.0),
-    _flag("advertise-addr", "", "address to advertise to other nodes. Empty: the address it listens on."),
+    _flag("advertise-addr", "", "address to advertise to other nodes. Empty: the listen address."),
     _flag("advertise-port", 7946, "port to advertise to other nodes."),
     _flag("cluster-label", "", "a label shared by all nodes of a cluster."),
-    _flag("cluster-label-verification-disabled", False, "accept messages with another label or none."),
+    _flag(
+        "cluster-label-verification-disabled",
+        False,
+        "accept messages with a different cluster label, or without a label.",
+    ),
     _ignored("broadcast-timeout-for-local-updates-on-shutdown", 10.0),
     _ignored("watch-prefix-buffer-size", 128),
-    _flag("bind-addr", (), "address to listen on; 0.0.0.0: all of IPv4."),
+    _flag("bind-addr", (), "address to listen on. 0.0.0.0: all IPv4 addresses."),
     _flag("bind-port", 7946, "port to listen on."),
     _ignored("packet-dial-timeout", 0.5),
     _ignored("packet-write-timeout", 0.5),
     _ignored("max-concurrent-writes", 5),
     _ignored("acquire-writer-timeout", 1.0),
     _ignored("transport-debug", False),
-    _flag("delegate-version", 0, "version of the delegate protocol. 5: the version that serf accepts.", low=0, high=5),
+    _flag("delegate-version", 0, "memberlist delegate protocol version to announce. Serf requires 5.", low=0, high=5),
     _ignored("tls-enabled", False),
     _ignored("tls-cert-path", ""),
     _ignored("tls-key-path", ""),
@@ -92,7 +96,7 @@ def without_effect(given: Mapping[str, FlagValue]) -> list[str]:
     `given` is `Flags.ring_memberlist`.
     """
     if given["tls-enabled"]:
-        message = "isn't supported: encrypt the ring with common.ring_keys instead, and remove this flag"
+        message = "isn't supported: remove this flag, and set common.ring_keys to encrypt gossip between nodes"
         raise wrong_flag(f"-{PREFIX}tls-enabled", message)
     return [
         f"-{one.name}"
@@ -114,29 +118,33 @@ class Flags:
     advertise_url: str = flag(
         "server.advertise-url",
         "",
-        "URL at which other nodes reach this one, such as that of a proxy before it. Empty: the address it serves on.",
+        "URL at which other nodes reach this node, for example through a reverse proxy. Empty: the listen address.",
         common=False,
         own=True,
     )
-    tls_cert_file: str = flag("server.tls-cert-file", "", "TLS certificate chain of the server.")
-    tls_key_file: str = flag("server.tls-key-file", "", "TLS key of the server.")
-    tls_client_ca_file: str = flag("server.tls-client-ca-file", "", "Require client certificates issued by these CAs.")
+    tls_cert_file: str = flag("server.tls-cert-file", "", "File with the server's TLS certificate and chain.")
+    tls_key_file: str = flag("server.tls-key-file", "", "File with the server's TLS private key.")
+    tls_client_ca_file: str = flag(
+        "server.tls-client-ca-file",
+        "",
+        "File with CA certificates. If set, clients must present a TLS certificate issued by one of these CAs.",
+    )
     tls_alpn_address: str = flag(
         "server.tls-alpn-address",
         "",
-        "Address to answer tls-alpn-01 on, besides -server.listen-address with TLS: host:port or :port. Empty: none.",
+        "Additional address for answering TLS-ALPN-01 challenges: host:port or :port. Empty: none.",
         common=False,
     )
     proxy_protocol_from: str = flag(
         "server.proxy-protocol-from",
         "",
-        "Proxies that say who connects, in the PROXY protocol: addresses and networks, separated by commas.",
+        "Comma-separated IP addresses and networks of proxies that send the PROXY protocol header.",
         common=False,
     )
     agent_packages: str = flag(
         "server.agent-packages",
         "",
-        "Folder with packages of the agent, which hosts get from /install/packages/. Empty: those of this release.",
+        "Directory with the agent packages served at /install/packages/. Empty: the packages of this release.",
         common=False,
     )
     http_read_timeout: int = flag(
@@ -145,98 +153,124 @@ class Flags:
     http_read_header_timeout: int = flag(
         "server.http-read-header-timeout",
         10,
-        "Seconds a client may take to send the request headers. 0: same as for the whole request.",
+        "Seconds a client may take to send the request headers. 0: same as -server.http-read-timeout.",
         low=0,
     )
 
-    config_path: str = flag("config-path", "config.yml", "Configuration file.", own=True)
+    config_path: str = flag("config-path", "config.yml", "Path of the configuration file.", own=True)
     env_config_path: str = flag(
         "env-config-path",
         ".env",
-        "File with environment variables; those of the process take precedence. It may be missing.",
+        "Optional file with environment variables (NAME=VALUE). The process environment takes precedence.",
         own=True,
     )
-    config_check: bool = flag("config-check", False, "Check the configuration file, then exit.")
+    config_check: bool = flag("config-check", False, "Validate the configuration file, then exit.")
     config_check_lenient: bool = flag(
         "config-check.lenient",
         False,
-        "Let -config-check only warn of what a server accepts although it doesn't do what it says, as for a reload.",
+        "With -config-check: fail only for errors that stop the server from starting, and warn about the rest.",
         common=False,
     )
     health: bool = flag(
-        "health", False, "Check that the server with the same flags answers, then exit with 0 if it does, else with 1."
+        "health",
+        False,
+        "Check whether the server on this host responds, then exit with 0 (healthy) or 1. Use the server's flags.",
     )
     version: bool = flag("version", False, "Print the version, then exit.")
 
     check_renewal_interval: float = flag(
-        "check-renewal-interval", 1800.0, "How often to look for certificates to renew.", low=_SOON
+        "check-renewal-interval", 1800.0, "How often to check for certificates that are due for renewal.", low=_SOON
     )
     check_config_interval: float = flag(
-        "check-config-interval", 30.0, "How often to look for configuration changes.", low=_SOON
+        "check-config-interval", 30.0, "How often to check the configuration file for changes.", low=_SOON
     )
-    check_token_interval: float = flag("check-token-interval", 60.0, "How often to look for expired tokens.", low=_SOON)
+    check_token_interval: float = flag(
+        "check-token-interval", 60.0, "How often to check for expired API tokens.", low=_SOON
+    )
     check_issuer_interval: float = flag(
         "check-issuer-interval", 600.0, "How often to check the issuers' health.", low=_SOON
     )
 
-    ring_instance_id: str = flag("ring.instance-id", "", "Unique ID of this instance. Empty: the host name.", own=True)
+    ring_instance_id: str = flag(
+        "ring.instance-id", "", "Unique name of this node in the cluster. Empty: the host name.", own=True
+    )
     ring_instance_addr: str = flag(
         "ring.instance-addr",
         "",
-        "IP address at which other instances reach this one. Empty: detected automatically.",
+        "IP address at which other nodes reach this node. Empty: detected automatically.",
         own=True,
     )
     ring_instance_port: int = flag(
-        "ring.instance-port", 7946, "Port of the ring, TCP and UDP. 0: any free port.", low=0, high=65535
+        "ring.instance-port",
+        7946,
+        "TCP and UDP port for gossip between cluster nodes. 0: any free port.",
+        low=0,
+        high=65535,
     )
     ring_join_members: str = flag(
-        "ring.join-members", "", "Instances to join: host:port, separated by commas.", own=True
+        "ring.join-members", "", "Cluster nodes to join: host:port, separated by commas.", own=True
     )
     ring_heartbeat_period: float = flag(
-        "ring.heartbeat-period", 5.0, "How often an instance updates its status on /ring.", low=_SOON
+        "ring.heartbeat-period",
+        5.0,
+        "How often this node updates its heartbeat, which the /ring status page shows.",
+        low=_SOON,
     )
     ring_heartbeat_timeout: float = flag(
-        "ring.heartbeat-timeout", 60.0, "One third of the time after which a dead voter is forgotten.", low=_SOON
+        "ring.heartbeat-timeout",
+        60.0,
+        "A node that is down for three times this long is removed from the voters that elect the leader.",
+        low=_SOON,
     )
     ring_instance_interface_names: str = flag(
         "ring.instance-interface-names",
         "",
-        "Network interfaces to detect the instance's address on, separated by commas. Empty: all.",
+        "Comma-separated network interfaces on which to detect this node's address. Empty: all.",
         common=False,
         own=True,
     )
     ring_force_new_cluster: bool = flag(
         "ring.force-new-cluster",
         False,
-        "Make this instance the only voter after a majority is permanently lost. Use it for one start only.",
+        "Recover from quorum loss: make this node the only voter. Use it for one start, and only if most nodes are "
+        "permanently lost.",
         common=False,
         own=True,
     )
     ring_keep_instance_in_ring_on_shutdown: bool = flag(
         "ring.keep-instance-in-ring-on-shutdown",
         True,
-        "After a stop, stay in the ring as LEAVING instead of being removed.",
+        "After a shutdown, keep this node in the member list as LEAVING instead of removing it.",
         common=False,
     )
     ring_memberlist: Mapping[str, FlagValue] = flag_group(PREFIX, MEMBERLIST_FLAGS)
 
     cleanup: bool = flag("cleanup", False, "Remove old versions of certificates from storage.")
-    cleanup_interval: float = flag("cleanup.interval", 3600.0, "How often to look for old versions.", low=_SOON)
+    cleanup_interval: float = flag(
+        "cleanup.interval", 3600.0, "With -cleanup: how often to check for old certificate versions.", low=_SOON
+    )
     cleanup_cert_expire_days: int = flag(
-        "cleanup.cert-expire-days", 10, "How many days before its expiry a version may be removed.", low=0, high=36500
+        "cleanup.cert-expire-days",
+        10,
+        "With -cleanup: remove an old certificate version once it expires within this many days.",
+        low=0,
+        high=36500,
     )
     cleanup_cert_revoke_last_version: bool = flag(
         "cleanup.cert-revoke-last-version",
         False,
-        "Let cleanup also remove the newest version if it was not renewed in time.",
+        "With -cleanup: also revoke and remove a certificate's newest version if it was not renewed in time.",
     )
     cleanup_dry_run: bool = flag(
-        "cleanup.dry-run", False, "Print what cleanup would do now, and why, then exit.", common=False
+        "cleanup.dry-run",
+        False,
+        "Print which certificate versions -cleanup would revoke or remove, and why, then exit.",
+        common=False,
     )
     audit_keep: float = flag(
         "audit.keep",
         9600 * 3600.0,
-        "How long to keep audit log entries. Older ones are removed.",
+        "How long to keep audit log entries before deleting them.",
         low=3600.0,
         common=False,
     )
@@ -244,54 +278,70 @@ class Flags:
     backup_recipient: tuple[str, ...] = flag(
         "backup.recipient",
         (),
-        "Whose private key can read the backup: a public key of age or SSH. Repeat it for several.",
+        "For backup: age or SSH public key to encrypt the backup to. Repeat the flag for several keys.",
         common=False,
     )
     backup_interval: float = flag(
         "backup.interval",
         0.0,
-        "How often this backup is made, for the alert about a missing one. 0: it is not a regular one.",
+        "For backup: how often this backup is scheduled. An alert fires if the next one is late. 0: one-time backup.",
         low=0,
         common=False,
     )
     backup_identity_file: str = flag(
-        "backup.identity-file", "", "File with the private key for a restore.", common=False
+        "backup.identity-file",
+        "",
+        "For restore: file with the age or SSH private key that decrypts the backup.",
+        common=False,
     )
     backup_passphrase_file: str = flag(
-        "backup.passphrase-file", "", "File with the passphrase of -backup.identity-file, if it has one.", common=False
+        "backup.passphrase-file",
+        "",
+        "For restore: file with the passphrase of -backup.identity-file, if the key is encrypted.",
+        common=False,
     )
     backup_replace: bool = flag(
         "backup.replace",
         False,
-        "Let a restore first remove everything that storage has below both prefixes.",
+        "For restore: first delete all of ACME Manager's existing data in storage (certificate_prefix and "
+        "token_prefix).",
         common=False,
     )
 
     allow_unverified_plugins: bool = flag(
-        "allow-unverified-plugins", False, "Accept plugins without a checksum.", common=False
+        "allow-unverified-plugins", False, "Run plugins that have no checksum in common.plugins.", common=False
     )
     account_rollover: str = flag(
-        "account.rollover", "", "Roll over the key of the ACME account at this issuer, then exit.", low=1, common=False
+        "account.rollover",
+        "",
+        "Rotate the ACME account key of the issuer with this name, then exit.",
+        low=1,
+        common=False,
     )
-    dns_list: bool = flag("dns.list", False, "Print the DNS providers and how well each is tested, then exit.")
-    dns_show: str = flag(
-        "dns.show", "", "Print the variables of this DNS provider as lines for .env, then exit.", low=1
-    )
+    dns_list: bool = flag("dns.list", False, "List the supported DNS providers and how each was tested, then exit.")
+    dns_show: str = flag("dns.show", "", "Print a .env template for the DNS provider with this name, then exit.", low=1)
     dns_check: str = flag(
         "dns.check",
         "",
-        "Write a TXT record, verify it and remove it, then exit: PROVIDER:ZONE, such as ovh:example.com.",
+        "Test a DNS provider by creating and deleting a TXT record, then exit. Format: PROVIDER:ZONE, such as "
+        "ovh:example.com.",
         low=1,
     )
     notifications_test: str = flag(
-        "notifications.test", "", "Send a test message to this receiver, then exit.", low=1, common=False
+        "notifications.test",
+        "",
+        "Send a test notification to the receiver with this name in common.notifications, then exit.",
+        low=1,
+        common=False,
     )
-    dev: bool = flag("dev", False, "Development: run with local storage and a local CA on this machine.")
+    dev: bool = flag(
+        "dev", False, "Run in development mode, with local storage and a local test CA. Needs no configuration."
+    )
     dev_data: str = flag(
-        "dev.data", "", "Development: folder to keep data in. Empty: a temporary one, deleted at the end."
+        "dev.data", "", "With -dev: directory to keep data in. Empty: a temporary directory, deleted on exit."
     )
     dev_first_certificate: str = flag(
         "dev.first-certificate",
         "demo.example.test",
-        "Development: domain to get a certificate for at startup. Empty: none.",
+        "With -dev: domain to issue a certificate for at startup. Empty: none.",
     )

@@ -187,7 +187,11 @@ def _added_issuers(folder: Folder) -> dict[str, Any]:
         return {}
     except (yaml.YAMLError, TypeError, KeyError, ValueError):
         copy = folder.server_config.replace(folder.path / "config.yml.unreadable")
-        _log.warning("issuers can't be read: file kept aside", path=str(folder.server_config), copy=str(copy))
+        _log.warning(
+            "config.yml is invalid, so its extra issuers are ignored; a copy was saved",
+            path=str(folder.server_config),
+            copy=str(copy),
+        )
         return {}
 
 
@@ -222,7 +226,7 @@ def banner(url: str, state: DevState, openbao: OpenBao, acme: Mapping[str, str],
 
     `acme` is the ACME key of a token for example.test, with the directory to use it at.
     """
-    kept = "kept for the next run" if folder.kept else "deleted at the end, unless started with -dev.data=FOLDER"
+    kept = "kept for the next run" if folder.kept else "deleted at the end; use -dev.data=DIR to keep it"
     token = f"-H 'Authorization: Bearer {state.bearer}'"
     body = json.dumps({"domain": _SAMPLE, "issuer": ISSUER})
     own = folder.path / "certbot"
@@ -247,7 +251,7 @@ Issue a certificate, then read it (any name works; the private key is in the res
   {curl} {url}/api/v1/certificate {token} -H 'Content-Type: application/json' -d '{body}'
   {curl} {url}/api/v1/certificate/{ISSUER}/{_SAMPLE} {token}
 
-Or let any ACME client get one, such as certbot (names below example.test; it solves no challenge):
+Or use any ACME client, such as certbot (for names under example.test; no challenge is required):
 
   REQUESTS_CA_BUNDLE={shlex.quote(str(folder.root_certificate))} certbot certonly -n --agree-tos -m a@example.test \\
     --standalone --server {acme["directory"]} --eab-kid {acme["kid"]} \\
@@ -381,7 +385,7 @@ async def open_openbao(folder: Folder, state: DevState, resolver: tuple[str, int
                     await keeper.call("POST", path, value)
                 root = (await keeper.call("GET", f"{CA}/cert/ca"))["data"]["certificate"]
         except (NoResponse, ErrorResponse) as error:
-            raise DevFailed(f"the CA can't be set up: {error}") from error
+            raise DevFailed(f"the development CA could not be set up: {error}") from error
         replace_text(folder.root_certificate, f"{root}\n")  # so that others can be appended
         yield OpenBao(f"http://{HOST}:{port}", port)
 

@@ -62,8 +62,8 @@ class AgentPlaces:
         if not self.token.exists():
             if self.config.exists():
                 raise Conflict(
-                    f"{self.config} is there, but no token in {self.token}: write that of its agent there, or move the "
-                    "configuration away if nothing needs it, and run this again"
+                    f"{self.config} exists, but {self.token} has no token. Put the existing agent's API token in "
+                    "that file, or move the configuration away if it is unused. Then run the install command again"
                 )
             return ""
         return unwrapped(read_text(self.token))
@@ -95,7 +95,7 @@ class AgentPlaces:
             variables = dotenv.read(self.defaults, literal=True) if self.defaults.exists() else {}
             words = shlex.split(variables.get(FLAGS, ""))
         except ValueError as error:
-            raise Conflict(f"{self.defaults} can't be read: {error}. Correct it, and run this again") from None
+            raise Conflict(f"{self.defaults} can't be read: {error}. Fix it, and run this command again") from None
         flags: list[tuple[str, list[str]]] = []
         for word in words:
             if word.startswith("-") or not flags:
@@ -130,7 +130,9 @@ class AgentPlaces:
         common, key = self._common(), ".key"
         found = paths_for(server, entry, f"{self.certificates()}/")
         if odd := next((one for one in found if not _PLAIN.fullmatch(one)), ""):
-            raise Conflict(f"web servers can't read a file of this name: {odd!r}. Request one with a simpler name")
+            raise Conflict(
+                f"the file name {odd!r} is unsafe for a web server. Request a certificate with a simpler name"
+            )
         own = common.certificate_keyfile_ext if common else key
         return [f"{one.removesuffix(key)}{own}" if one.endswith(key) else one for one in found]
 
@@ -144,7 +146,9 @@ class AgentPlaces:
             content = {"common": {"certificate_dir": f"{self.certificates()}/", "cmd_enabled": True, **more}}
             return f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{entry_lines(entry)}"
         if "post_cmd_run" in entry and not common.cmd_enabled:
-            raise Conflict(f"{self.config} has no 'cmd_enabled: true' in 'common', so the agent can't reload anything")
+            raise Conflict(
+                f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"
+            )
         text = read_text(self.config)
         present = yaml.safe_load(text) or {}
         try:
@@ -235,8 +239,8 @@ class KeptSetUp(msgspec.Struct, frozen=True, kw_only=True):
             old = without(text_of(self._copy(_BEFORE, path)), self._text(_AFTER, path) or "", now)
             if old is None and any(one in now for one in self.facts.uses):
                 raise Conflict(
-                    f"somebody has changed the same lines of {path} since. Undo there what the set-up has changed, as "
-                    f"`diff '{self._copy(_BEFORE, path)}' '{path}'` shows, and repeat this"
+                    f"the lines that setup changed in {path} were edited since. Revert them manually (see "
+                    f"`diff '{self._copy(_BEFORE, path)}' '{path}'`), then run this command again"
                 )
             if old not in {None, now}:
                 found.append(Edit(path=path, before=now, after=old or ""))

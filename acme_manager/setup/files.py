@@ -69,7 +69,7 @@ class Places:
     def require_writable(self) -> None:
         """Raise ConfigInvalid unless files can be written to the folder."""
         if not self.folder.is_dir():
-            raise wrong_flag("-config-path", f"there is no folder {self.folder}")
+            raise wrong_flag("-config-path", f"the directory {self.folder} does not exist; create it first")
         if not os.access(self.folder, os.W_OK):
             raise wrong_flag("-config-path", f"{self.folder} {NOT_WRITABLE}")
 
@@ -123,9 +123,13 @@ class InstallationFlags:
     config_path: str = flag(
         "config-path",
         _CONFIG,
-        "The configuration of this node. If the package is installed, it is in /etc/acme-manager.",
+        "Path of this node's configuration file. With the package installed, the default is in /etc/acme-manager.",
     )
-    env_config_path: str = flag("env-config-path", _ENV, "File with its variables, beside it.")
+    env_config_path: str = flag(
+        "env-config-path",
+        _ENV,
+        "File with environment variables. The default is in the directory of the configuration file.",
+    )
 
     @property
     def places(self) -> Places:

@@ -39,10 +39,10 @@ def run(command: Sequence[str]) -> str:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        raise CommandFailed(f"`{' '.join(command)}` has not ended within {_PATIENCE:g} s") from None
+        raise CommandFailed(f"`{' '.join(command)}` timed out after {_PATIENCE:g} s") from None
     except OSError as error:
-        raise CommandFailed(f"`{' '.join(command)}` does not work: {error}") from None
+        raise CommandFailed(f"`{' '.join(command)}` could not be started: {error}") from None
     if done.returncode:
         said = (done.stderr.strip() or done.stdout.strip())[-500:]
-        raise CommandFailed(f"`{' '.join(command)}` fails: {said or f'exit code {done.returncode}'}")
+        raise CommandFailed(f"`{' '.join(command)}` failed: {said or f'exit code {done.returncode}'}")
     return done.stdout

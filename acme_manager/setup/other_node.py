@@ -74,7 +74,10 @@ class OtherNode:
         if response.is_success:
             return response.content
         detail = (object_in(response.content) or {}).get("detail")
-        raise AcmeManagerError(str(detail or "") or f"{self.url} answers {response.status_code}: is it ACME Manager?")
+        raise AcmeManagerError(
+            str(detail or "")
+            or f"{self.url} returned HTTP {response.status_code}: check that the address is an ACME Manager node"
+        )
 
     def _request(self, method: str, path: str) -> tuple[httpx.Response | None, str]:
         """Return the response, or why there is none. A node with TLS alone answers plain requests with an error."""
@@ -152,13 +155,15 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         for name, content in self.others.items():
             path = places.folder / name
             if not path.resolve().is_relative_to(places.folder.resolve()):
-                raise InvalidRequest(f"{name} is not in the folder of the configuration", "code")
+                raise InvalidRequest(
+                    f"the invitation contains {name}, which is outside the configuration directory", "code"
+                )
             path.parent.mkdir(parents=True, exist_ok=True)
             written.append((path, content))
         written += [(places.env, self.env.replace(old, new)), (places.config, self.config.replace(old, new))]
         taken = [str(path) for path, content in written if path.exists() and path.read_bytes() != content]
         if taken:
-            raise Conflict(f"{', '.join(taken)} would be overwritten: move that away, then invite this node again")
+            raise Conflict(f"{', '.join(taken)} would be overwritten: move the files away, then invite this node again")
         for path, content in written:
             write(path, content)
         return [path for path, _ in written]

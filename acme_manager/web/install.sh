@@ -1,5 +1,5 @@
-# Installs the agent of ACME Manager, and has it set up this host: `acme-manager-client setup` asks before it changes
-# anything. Flags for that follow `sudo sh -s --`; without a terminal, it needs them.
+# Installs the ACME Manager agent, then runs `acme-manager-client setup`, which asks before it changes anything.
+# Pass flags to setup after `sudo sh -s --`. Without a terminal, pass -yes.
 # The server also sets these variables: code and web_server.
 
 main() {
@@ -15,7 +15,7 @@ main() {
   elif [ -n "$file" ]; then
     installed=$(installed_version)
     if [ -n "$installed" ] && is_older "$installed" "$version"; then
-      echo "This host has agent $installed, and the server offers $version. The page Hosts has the upgrade command." >&2
+      echo "This host has agent $installed, and the server offers $version. See the Hosts page for the upgrade command." >&2
     fi
   fi
   [ -z "$client_cert" ] || set -- -client.tls-cert-file="$client_cert" -client.tls-key-file="$client_key" "$@"

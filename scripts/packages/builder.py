@@ -69,7 +69,7 @@ SERVER, AGENT = PROGRAMS = (
         units=("acme-manager.service", "acme-manager-backup.service", "acme-manager-backup.timer"),
         shared=("example.yml", "vault-policy.hcl", "alerts.yml", "dashboard.json"),
         pages=("*.md",),
-        next="To set up this server: acme-manager-server init, or what `invite` has printed on another node",
+        next="To set up this server: run acme-manager-server init, or the join command from `invite` on another node",
     ),
     Program(
         role="client",
@@ -78,7 +78,7 @@ SERVER, AGENT = PROGRAMS = (
         units=("acme-manager-client.service",),
         shared=("example-client.yml",),
         pages=("agent*.md", "command-line.md", "destinations.md", "services.md"),
-        next="To set up this host: the line that its server has on the page Hosts, or `man acme-manager-client`",
+        next="To set up this host: run the install command from the Hosts page, or see `man acme-manager-client`",
     ),
 )
 

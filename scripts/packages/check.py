@@ -245,7 +245,7 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
     system.run(f"timeout 60 sh -c 'until {asked} | grep 502; do sleep 0.2; done'")
     said = system.type(init, *ANSWERS)
     key = re.search(r"(?m)^ +(\S{43})$", said)
-    if key is None or "The server runs." not in said:
+    if key is None or "The server is running." not in said:
         raise Failed(f"init does not end with a running server and its API key:\n{said}")
     system.expect("acme-manager-server -health", "healthy")
     line = system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} line").strip()
@@ -299,7 +299,9 @@ def removed(system: System) -> None:
     system.run('test -z "$(systemctl --failed --no-legend)"')
     system.run("systemctl is-active acme-manager", fails=True)
     system.run("test -e /etc/default/acme-manager")
-    system.expect("apt-get purge -y 'acme-manager-*'", "not removed, as there are files in it: /var/lib/acme-manager")
+    system.expect(
+        "apt-get purge -y 'acme-manager-*'", "not removed, because the directory is not empty: /var/lib/acme-manager"
+    )
     kept = ["/etc/acme-manager", "/var/lib/acme-manager", "/var/lib/acme-manager-client"]
     left = system.run("find /etc /usr /var/lib -name '*acme*manager*' -prune -not -path '*/apt/*' | sort").split()
     if left != kept:

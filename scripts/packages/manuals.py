@@ -11,9 +11,10 @@ from pathlib import Path
 import attrs
 import msgspec
 
-from acme_manager.cli import server
+from acme_manager.cli.agent_commands import AGENT
 from acme_manager.cli.goflags import format_value, placeholder
-from acme_manager.client.flags import COMMANDS, SETUP, ClientFlags
+from acme_manager.cli.server_commands import SERVER
+from acme_manager.client.flags import ClientFlags
 from acme_manager.config.flag import Flag, FlagType, flags_of
 from acme_manager.config.flags import Flags
 
@@ -42,20 +43,20 @@ PROGRAMS = (
         name="acme-manager-server",
         summary="gets certificates from ACME CAs and renews them",
         description="Runs a node of ACME Manager: it gets certificates from any ACME CA, keeps them in Vault or "
-        "OpenBao, renews them in time and serves them to hosts. With a command, it does that and exits.",
+        "OpenBao, renews them in time and serves them to hosts. With a command, it runs that command and exits.",
         flags=Flags,
-        commands={**server.SETUP, **server.COMMANDS},
+        commands={command.name: command.summary for command in SERVER.commands},
         statuses={
-            0: "It was stopped, or did what it was asked to.",
-            1: "Something went wrong.",
-            2: "The command line can't be used.",
-            78: "Under systemd: a file of the configuration can't be used.",
+            0: "The command succeeded, or the server was stopped.",
+            1: "An error occurred, or the configuration is invalid.",
+            2: "The command line is invalid.",
+            78: "Under systemd: a configuration file is invalid.",
         },
         files={
             "/etc/acme-manager/config.yml": "The configuration.",
-            "/etc/acme-manager/.env": "Variables, such as those of DNS providers.",
+            "/etc/acme-manager/.env": "Environment variables, such as the credentials of DNS providers.",
             "/etc/default/acme-manager": "Flags of the service.",
-            "/var/lib/acme-manager": "What the service stores on this host.",
+            "/var/lib/acme-manager": "The service's data on this host.",
         },
         see_also="acme-manager-client",
     ),
@@ -63,23 +64,23 @@ PROGRAMS = (
         name="acme-manager-client",
         summary="requests, installs and renews the certificates of a host",
         description="Runs the agent of ACME Manager: it requests the certificates in its configuration, installs them "
-        "on this host, reloads services, and checks what they serve. With a command, it does that and exits.",
+        "on this host, reloads services, and checks what they serve. With a command, it runs that command and exits.",
         flags=ClientFlags,
-        commands={**SETUP, **COMMANDS},
+        commands={command.name: command.summary for command in AGENT.commands},
         statuses={
-            0: "Everything is fine.",
-            1: "The configuration can't be used, or something went wrong.",
-            2: "The command line can't be used.",
+            0: "Success.",
+            1: "An error occurred, or the configuration is invalid.",
+            2: "The command line is invalid.",
             3: "No server answered.",
-            4: "A step failed, or a certificate is not served. The rest was done.",
-            5: "A command before or after a change failed.",
-            78: "Under systemd: the configuration can't be used.",
+            4: "A step failed, or a certificate is not deployed. All other steps were completed.",
+            5: "A hook (pre_cmd_run or post_cmd_run) failed.",
+            78: "Under systemd: the configuration is invalid.",
         },
         files={
             "/etc/acme-manager/client-config.yml": "The configuration.",
             "/etc/acme-manager/token": "The API token.",
             "/etc/default/acme-manager-client": "Flags and variables of the service.",
-            "/var/lib/acme-manager-client": "Certificates and keys, unless the configuration names another folder.",
+            "/var/lib/acme-manager-client": "Certificates and keys, unless the configuration names another directory.",
         },
         see_also="acme-manager-server",
     ),
@@ -109,7 +110,7 @@ def manual(program: Program) -> str:
             *(".SH SYNOPSIS", f".B {_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
             *(".SH DESCRIPTION", _roff(program.description)),
             *(".SH COMMANDS", *_terms(program.commands)),
-            *(".SH OPTIONS", "A value follows after = or as the next word; for a flag without one, only after =."),
+            *(".SH OPTIONS", "Write -name=value or -name value. For a boolean flag, write -name or -name=false."),
             *(line for flag in program.sorted_flags() for line in (".TP", _heading(flag), *_explained(flag))),
             *(".SH EXIT STATUS", *_terms({str(status): text for status, text in program.statuses.items()})),
             *(".SH FILES", *_terms(program.files)),

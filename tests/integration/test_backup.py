@@ -44,7 +44,7 @@ async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
             assert (await site.bao.read(LAST_BACKUP))["at"] == "1970-01-01T00:00:00Z"  # so people are told
             said = await run(node, of_the_service(backups, known["age1…"]))
             assert "verified; certificates: 1, tokens: 1" in said
-            assert "It lacks config.yml, .env" in said
+            assert "does not include config.yml, .env" in said
             (file,) = backups.iterdir()
             assert file.stat().st_mode & 0o777 == 0o600
             known["FILE"] = str(file)

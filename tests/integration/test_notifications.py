@@ -75,7 +75,7 @@ async def test_a_test_message_arrives_or_the_command_says_why_not(tmp_path: Path
             return await trio.to_thread.run_sync(run)
 
         sent = await test("mail")
-        assert (sent.returncode, sent.stdout) == (0, "the test message for 'mail' was accepted\n"), sent.stderr
+        assert (sent.returncode, sent.stdout) == (0, "the test notification for 'mail' was accepted\n"), sent.stderr
         assert [title for title, _ in box.mails] == ["Test notification"]
         failed = await test("lost")
         assert failed.returncode == 1

@@ -75,10 +75,10 @@ def test_a_host_with_a_server_joins_after_the_command_that_it_is_told(
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert server.main(words) == 1
         said = capsys.readouterr().err
-        assert "join a cluster, stop it:\n" in said
+        assert "join a cluster, stop that server and run:\n" in said
         subprocess.run(["sh", "-ec", shown("mv .*", said)], check=True)
         assert server.main(words) == 1
-        assert capsys.readouterr().err.endswith("join a cluster, stop it\n")
+        assert capsys.readouterr().err.endswith("join a cluster, stop that server\n")
     assert {one.name for one in tmp_path.glob("old-*/*")} == {"config.yml", "storage.secret"}
     assert server.main(words) == 1
     assert "can't be reached" in capsys.readouterr().err
@@ -149,7 +149,7 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
                     for caller in (client, other):  # one of them forwards it to the leader
                         renewed = await caller.post("/api/v1/certificate/renew", json=wish)
                         assert renewed.status_code == 200, renewed.text
-            assert "The old one goes on until" in await run(first, "api-key")
+            assert "The old key stays valid until" in await run(first, "api-key")
             await all_is_noted(one, shown(r"\S{43}", said_first), f"{HERE}:{other_ring}")
         finally:
             for node in nodes:

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from acme_manager.cli.failure import CONFIGURATION
-from acme_manager.cli.goflags import read_or_exit, split_command
+from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.client.flags import ClientFlags
 from acme_manager.config.model import Flags
 from acme_manager.systemd import Systemd
@@ -104,7 +104,7 @@ def test_its_command_line_is_understood_and_can_be_extended() -> None:
 
 def test_the_backup_says_how_often_the_timer_makes_it() -> None:
     words = settings(BACKUP)["ExecStart"].split()
-    given, others = split_command(Flags, words[0], words[1:], ["backup"])
+    given, others = split_arguments(Flags, words[1:])
     flags = read_or_exit(Flags, words[0], others)
     assert given == ["backup", f"%S/{settings(BACKUP)['StateDirectory']}"]
     assert (settings(BACKUP.with_suffix(".timer"))["OnCalendar"], flags.backup_interval) == ("daily", 86400)

@@ -56,7 +56,7 @@ def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE
     previous: list[SiteCertificate] = []
     if encrypted := [one for one in own if _WITH_TLS.search(one.text)]:
         served = [name for one in encrypted for name in one.names]
-        require_all(served, names, f"a virtual host of their own in {encrypted[0].path}")
+        require_all(served, names, f"a separate virtual host in {encrypted[0].path}")
         changed = {}
         for tls_site in encrypted:
             reviewed = policy.review(_certificate_files(tls_site), paths[0], names)
@@ -67,7 +67,10 @@ def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE
         plain = own or [one for one in sites if not one.names] or sites[:1]
         site = next((one for one in plain if not _REDIRECT.search(one.text)), None)
         if site is None:
-            raise WebServerRefused(f"Apache has no virtual host for {names[0]} that does more than redirect")
+            raise WebServerRefused(
+                f"Apache has no virtual host for {names[0]} that does more than redirect: add one that serves the "
+                "site, and run the install command again"
+            )
         head, rest = site.text.split("\n", 1)
         begin = _BEGIN.sub(lambda one: f"<VirtualHost {_PORT.sub(':443', one[1].strip())}>", head)
         if not own:
@@ -119,9 +122,11 @@ def _with_certificate(site: _Site, new_lines: str, new_file: str, reviewed: Sequ
 def _module() -> str:
     if found("a2enflag"):
         way = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
-        raise WebServerRefused(f"Apache has no TLS yet: as root, enter `{way}`, and run the line again")
+        raise WebServerRefused(f"Apache has no TLS yet: run `{way}` as root, then the install command again")
     if not found("a2enmod"):
-        raise WebServerRefused("Apache has no TLS yet: install mod_ssl, restart httpd, and run the line again")
+        raise WebServerRefused(
+            "Apache has no TLS yet: install mod_ssl, restart httpd, and run the install command again"
+        )
     return "ssl"
 
 

@@ -31,7 +31,7 @@ def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE
     previous: list[SiteCertificate] = []
     if own := [one for one in sites if any(covers(names, _host(address)) for address in _listed(one))]:
         served = [_host(address) for one in own for address in _listed(one)]
-        require_all(served, names, f"a site of their own in {CONFIG}")
+        require_all(served, names, f"a separate site in {CONFIG}")
         after = text
         for site in reversed(own):  # from the end, so that earlier offsets stay valid
             present = list(_TLS_FILES.finditer(site["body"]))
@@ -47,7 +47,9 @@ def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE
     else:
         plain = next((one for one in sites if _listed(one) in (["http://"], [":80"])), None)
         if plain is None:
-            raise WebServerRefused(f"{CONFIG} has no site for {names[0]}, nor one for `:80`")
+            raise WebServerRefused(
+                f"{CONFIG} has no site for {names[0]} or for `:80`: add one, and run the install command again"
+            )
         after = f"{text.rstrip()}\n\n{', '.join(names)} {{\n{line}{plain['body']}}}\n"
     return Change(edits=edited({CONFIG: after}), check="127.0.0.1:443", previous=others_than(paths[0], previous))
 

@@ -114,8 +114,8 @@ def require_all(served: Iterable[str], names: Sequence[str], apart: str) -> None
     """Raise WebServerRefused if a site that is to get a certificate for some names serves others, too."""
     if others := sorted({one for one in served if not covers(names, one)}):
         raise WebServerRefused(
-            f"one site serves {names[0]} together with {', '.join(others)}, which this certificate lacks: request one "
-            f"for all of them, or give them {apart}"
+            f"one site serves {names[0]} together with {', '.join(others)}, which this certificate lacks: request a "
+            f"certificate for all of these names, or move the other names to {apart}"
         )
 
 

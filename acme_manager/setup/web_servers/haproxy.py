@@ -30,7 +30,9 @@ def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE
         line = f"{plain['margin']}bind {plain['address']}:{port} ssl crt {path}"
         after = f"{text[: plain.end()]}\n{line}{text[plain.end() :]}"
     else:
-        raise WebServerRefused(f"{CONFIG} has no `bind` on port 80 or with `ssl`: nothing says what is to be served")
+        raise WebServerRefused(
+            f"{CONFIG} has no `bind` on port 80 or with `ssl`: add a frontend, and run the install command again"
+        )
     address = "127.0.0.1" if bind["address"] in _EVERYWHERE else bind["address"]
     return Change(edits=edited({CONFIG: after}), check=f"{address}:{port}", previous=others_than(path, previous))
 

@@ -116,7 +116,7 @@ def _chosen(sites: Sequence[_Site], names: Sequence[str]) -> tuple[Sequence[_Sit
     own = [one for one in sites if any(covers(names, name) for name in one.names)]
     if encrypted := [one for one in own if one.has_tls]:
         served = [name for one in encrypted for name in one.names]
-        require_all(served, names, f"a `server` block of their own in {encrypted[0].path}")
+        require_all(served, names, f"a separate `server` block in {encrypted[0].path}")
         return encrypted, _with_certificate
     found = own or [one for one in sites if any(covers(one.names, name) for name in names)]
     found = found or [one for one in sites if one.is_default] or (list(sites) if len(sites) == 1 else [])
@@ -124,7 +124,10 @@ def _chosen(sites: Sequence[_Site], names: Sequence[str]) -> tuple[Sequence[_Sit
         return plain, _with_certificate
     if encrypted := [one for one in found if one.has_tls]:
         return encrypted[:1], _with_twin
-    raise WebServerRefused(f"nginx has no `server` block for {names[0]} that does more than redirect")
+    raise WebServerRefused(
+        f"nginx has no `server` block for {names[0]} that does more than redirect: add one that serves the site, and "
+        "run the install command again"
+    )
 
 
 def _with_twin(text: str, site: _Site, names: Sequence[str], new: _Pair, staying: Sequence[_Pair]) -> str:
@@ -261,7 +264,9 @@ def parse(text: str) -> Sequence[Directive]:
             stack[-1][0].extend([Directive(words, start, at)] if words else [])
             words = []
     if at < len(text) or len(stack) > 1 or words:
-        raise WebServerRefused(f"nginx's files can't be read beyond `{text[start : start + 60].strip()}`")
+        raise WebServerRefused(
+            f"the nginx configuration can't be parsed at `{text[start : start + 60].strip()}`: check it with `nginx -t`"
+        )
     return stack[0][0]
 
 

@@ -75,7 +75,7 @@ def test_a_web_server_and_the_agent_are_as_before_after_one_command(
     machine.run(f"{line} | sh -s -- -yes -web-server={name}")
     machine.expect(f"openssl s_client -connect 127.0.0.1:443 -servername {NAME} </dev/null 2>&1", f"CN = {NAME}")
     machine.run(f"systemctl is-active acme-manager-client; echo '# mine' >>/etc/{file}")
-    machine.expect("acme-manager-client setup -undo -yes", "The agent has ended")
+    machine.expect("acme-manager-client setup -undo -yes", "The agent is stopped")
     machine.expect("systemctl is-active acme-manager-client || true", "inactive")
     machine.run("test ! -e /usr/bin/acme-manager-client")
     machine.expect(f"tail -1 /etc/{file}", "# mine")

@@ -203,7 +203,7 @@ async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp
 
         done = await host.enter(line, "-yes")
         assert done.returncode == 0, done.stdout
-        assert "have cron run" in done.stdout
+        assert "For renewals, run" in done.stdout
         assert shown("www.example.test") == issued
         await eventually(lambda: admin.sees(key, "installed · serving on :443 ✓"))
 
@@ -275,7 +275,7 @@ async def test_a_host_goes_on_with_another_name_and_without_the_node_that_has_se
         with case("the way back needs no server"):
             host.site.write_text(f"# by hand\n{host.site.read_text()}")
             done = await host.enter(f"acme-manager-client setup -undo -yes -root={host.folder}")
-            assert "The agent has ended" in done.stdout, done.stdout
+            assert "The agent is stopped" in done.stdout, done.stdout
             assert host.site.read_text() == f"# by hand\n{PLAIN}"
             assert not list((host.folder / "etc").rglob("*.yml"))
             await eventually(is_plain)  # nginx closes the port after it has said that it reloads

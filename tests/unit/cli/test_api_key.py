@@ -51,7 +51,7 @@ def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
     code, said = run("anna", "-offline")
     assert code == 0
     assert "The new API key of Anna, laptop" in said
-    assert "accepts it instead of the old one once it reads" in said
+    assert "accepts the new key instead of the old one once it reloads" in said
     assert "Copy that file to 203.0.113.1, 203.0.113.2, too." in said
     second = shown(said)
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=second)
@@ -64,10 +64,10 @@ def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
     [
         (
             (),
-            "whose key is to be replaced? Write one of these after the command: 'Anna, laptop', common.api_key_hash",
+            "Name the key to rotate after 'api-key', one of: 'Anna, laptop', common.api_key_hash",
         ),
-        (("ben",), "there is no key for 'ben'"),
-        (("anna",), "where the old key then ends at once, add -offline"),
+        (("ben",), "there is no API key for 'ben'"),
+        (("anna",), "without overlap, add -offline"),
         (("-end-old",), "Vault is unavailable"),
     ],
 )
@@ -83,9 +83,9 @@ def test_a_colleague_gets_a_key_and_so_does_who_has_lost_the_last_one(run: Run) 
     added = yaml.safe_load(Path("config.yml").read_text())["common"]["api_keys"][-1]
     assert added == {"hash": shown(said), "purpose": "Ben, phone"}
     known = Path("config.yml").read_text()
-    assert "ben, phone has a key: leave out -new to replace it" in run("ben, phone", "-new")[1]
+    assert "ben, phone already has an API key: omit -new to rotate it" in run("ben, phone", "-new")[1]
     Path("config.yml").write_text(known.replace("Anna, laptop", "Ben, phone"))
-    assert "has 'Ben, phone' 2 times: change the purpose of the others" in run("Ben, phone")[1]
+    assert "has 2 keys for 'Ben, phone': give each a different purpose" in run("Ben, phone")[1]
     text = CONFIG.format(first=FIRST, second=SECOND).replace("  api_key_hash", "  # ")
     Path("config.yml").write_text(text.replace("laptop", "laptop\n      read_only: true"))
     _, said = run()

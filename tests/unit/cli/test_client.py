@@ -76,11 +76,10 @@ def test_config_check_starts_the_programs_of_destinations(
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["stats"], "unknown command 'stats'; choose one of: status, list, get, renew, acme-key, revoke"),
+        (["stats"], "unknown command 'stats', did you mean 'acme-manager-client status'?"),
         (["-client.max-deletions=many"], "invalid value for flag -client.max-deletions"),
         (["-client.pullonly"], "did you mean -client.pull-only?"),
         (["list", "-json", "true"], "write -json=true"),
-        (["-json", "-client.config-path", "a.yml", "list"], "acme-manager-client list …"),
     ],
 )
 def test_a_command_line_that_can_t_be_used_ends_with_2(

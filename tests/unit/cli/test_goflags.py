@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import attrs
 import pytest
 
-from acme_manager.cli.goflags import UsageError, parse, read_or_exit, usage
+from acme_manager.cli.goflags import UsageError, flag_lines, parse, read_or_exit, split_arguments
 from acme_manager.client.flags import ClientFlags
 from acme_manager.config.flag import Flag, FlagValue, flag, flag_group, flags_of
 from acme_manager.config.flags import Flags
@@ -73,7 +73,7 @@ def test_what_is_not_given_has_its_default() -> None:
     assert Example().group == {"seed": (), "wait": 0.2}
 
 
-LEFT_OVER = "every option begins with '-' and takes at most one value; anything else comes first"
+LEFT_OVER = "a flag starts with '-' and takes at most one value"
 
 
 @pytest.mark.parametrize(
@@ -82,8 +82,8 @@ LEFT_OVER = "every option begins with '-' and takes at most one value; anything 
         (["-nmae=x"], "flag provided but not defined: -nmae, did you mean -name?"),
         (["-zzz"], "flag provided but not defined: -zzz; -help-all lists all flags"),
         (["-name"], "flag needs an argument: -name, write -name=… (string)"),
-        (["---name"], "bad flag syntax: ---name"),
-        (["-=x"], "bad flag syntax: -=x"),
+        (["---name"], "bad flag syntax: ---name; write -name or -name=value"),
+        (["-=x"], "bad flag syntax: -=x; write -name or -name=value"),
         (["-on=yes"], 'invalid boolean value "yes" for flag -on: must be true or false'),
         (["-count=ten"], 'invalid value "ten" for flag -count: must be a whole number'),
         (["-count="], 'invalid value "" for flag -count: must be a whole number'),
@@ -111,40 +111,35 @@ def test_no_program_goes_on_to_serve_if_what_was_asked_for_is_empty() -> None:
             parse(asked, [f"-{one.name}="])
 
 
-def test_a_wrong_command_line_ends_with_status_2_the_error_on_stderr_and_the_help_on_stdout(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+def test_a_wrong_command_line_exits_with_status_2_and_one_line_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         read("-on", "true")
-    said = capsys.readouterr()
     assert ended.value.code == 2
-    assert said.err == "unexpected argument 'true': write -on=true\n"
-    assert said.out.startswith("Usage of example:\n")
+    assert capsys.readouterr() == ("", "example: unexpected argument 'true': write -on=true\n")
 
 
-@pytest.mark.parametrize("word", ["-h", "--h", "-help", "--help"])
-def test_help_shows_the_common_flags(word: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        read("-count=bad", word)
-    said = capsys.readouterr()
-    assert ended.value.code == 0
-    assert said.out == (
-        "Usage of example:\n"
+@pytest.mark.parametrize(
+    ("words", "arguments", "flags"),
+    [
+        ("a -name b c", "a c", "-name b"),
+        ("--name=a b -on c", "b c", "--name=a -on"),
+        ("-name -on a", "a", "-name -on"),
+        ("-on true a", "a", "-on true"),
+        ("-name -- a", "a", "-name --"),
+        ("a -- -on", "a -on", "--"),
+    ],
+)
+def test_arguments_and_flags_may_be_mixed(words, arguments, flags):
+    assert split_arguments(Example, words.split()) == (arguments.split(), flags.split())
+
+
+def test_flag_help_has_type_and_default():
+    assert flag_lines(FLAGS) == (
         '  -count int\n\tA count. (default "3")\n'
         '  -every duration\n\tA period. (default "30m")\n'
+        "  -g.seed string\n\tSeeds.\n"
+        '  -g.wait duration\n\tWait. (default "200ms")\n'
+        '  -kept\n\tAnother switch. (default "true")\n'
         "  -name string\n\tA name.\n"
         "  -on\n\tA switch.\n"
-        "\nThese are the common flags; -help-all shows all of them.\n"
     )
-
-
-@pytest.mark.parametrize("word", ["-help-all", "--help-all"])
-def test_help_all_shows_every_flag(word: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        read(word, "-help")
-    said = capsys.readouterr()
-    assert ended.value.code == 0
-    assert said.out == usage("example", FLAGS, everything=True)
-    assert '  -kept\n\tAnother switch. (default "true")\n' in said.out
-    assert '  -g.wait duration\n\tWait. (default "200ms")\n' in said.out
-    assert "  -g.seed string\n\tSeeds.\n" in said.out

@@ -70,7 +70,7 @@ async def test_one_whose_tls_is_in_its_configuration_is_healthy_too(
         assert await probe(Flags(), server.url.rpartition(":")[2]) == 0
     said = capsys.readouterr().out.splitlines()[-1]
     assert said.startswith("healthy: 127.0.0.1:")
-    assert ("not to clients" in said) is strict
+    assert ("requires a client certificate" in said) is strict
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ async def test_another_answer_or_none_is_not(
 
 @pytest.mark.parametrize(
     ("address", "said"),
-    [(f"127.0.0.1:{free_port()}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must have the port")],
+    [(f"127.0.0.1:{free_port()}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must include the port")],
 )
 def test_the_program_says_what_is_wrong_without_loading_the_server(address: str, said: str) -> None:
     run = (

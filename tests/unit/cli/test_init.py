@@ -123,8 +123,8 @@ def test_without_a_terminal_a_missing_answer_is_named(run: Run) -> None:
             "-ca: must be letsencrypt, letsencrypt-staging, zerossl, google, sslcom, actalis, or a URL",
         ),
         ("-ca=ftp://ca.example", "-ca: must be an https URL"),
-        ("-issuer=our ca", "-issuer: must have no spaces or slashes"),
-        ("-contact=me", "-contact: must be an e-mail address"),
+        ("-issuer=our ca", "-issuer: must not contain spaces or slashes"),
+        ("-contact=me", "-contact: must be an email address"),
         ("-challenge=clouflare", "did you mean 'cloudflare'?"),
         ("-names=-our server-", "-names: must be domains and IP addresses"),
         ("-ca-bundle=nowhere", "(-ca-bundle=nowhere)"),
@@ -162,7 +162,7 @@ def test_a_second_run_changes_what_it_is_told_and_no_secret(run: Run) -> None:
 
     code, said = run()
     assert (code, Path("config.yml").read_text()) == (0, text)
-    assert "stays as it is" in said
+    assert "was not changed" in said
     assert "acme-manager-server api-key" in said
 
     assert run("-contact=you@example.com", "-check=false")[0] == 0
@@ -180,7 +180,10 @@ def test_a_second_run_changes_what_it_is_told_and_no_secret(run: Run) -> None:
     assert (second["contact"], second["dns_challenge"]) == ("you@example.com", "cloudflare")
     assert "http_challenge" not in second
     code, said = run("-contact=x@example.com", "-check=false")
-    assert (code, said) == (1, "-issuer: is missing: which CA do you mean, letsencrypt, letsencrypt-staging?\n")
+    assert (code, said) == (
+        1,
+        "-issuer: is missing: name the issuer to change, one of: letsencrypt, letsencrypt-staging\n",
+    )
     assert run("-storage=embedded")[0] == 1
 
 
@@ -190,7 +193,7 @@ def test_who_gives_an_issuer_another_ca_hears_what_happens_to_its_certificates(r
     assert "until they are renewed" not in run("-ca=letsencrypt-staging", *issuer)[1]
     code, said = run("-ca=letsencrypt", *issuer)
     assert code == 0, said
-    assert "Certificates that public has issued so far stay those of the CA before, until they are renewed." in said
+    assert "certificates of the issuer public stay with the previous CA until they are renewed." in said
     assert content()["issuer"]["public"]["ca_dir_url"] == "https://acme-v02.api.letsencrypt.org/directory"
 
 
@@ -225,11 +228,11 @@ def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monk
     text = Path("config.yml").read_text().replace("common:", "common:\n  ring_members: [192.0.2.8]")
     Path("config.yml").write_text(text[: text.index("tls:")])
     monkeypatch.setattr(init, "has_tls", lambda host: host == "192.0.2.8")  # all nodes need the same key
-    assert "other nodes have it" in run("-tls", "-check=false")[1]
+    assert "other nodes already use TLS" in run("-tls", "-check=false")[1]
     monkeypatch.setattr(init, "has_tls", lambda _host: False)
     code, said = run("-tls", "-check=false")
     assert code == 0, said
-    assert "The home page says who has come so within a day" in said
+    assert "The Overview page lists the clients that used it" in said
     first = content()["tls"]
     assert first["allow_plain_http"] is True
     assert run("-names=a.example.com,b.example.com", "-check=false")[0] == 0
@@ -258,7 +261,7 @@ def test_who_names_the_server_learns_first_whether_the_ca_finds_it_and_then_what
     assert code == 0, said
     assert "the CA connects to 192.0.2.1 on port 80; 192.0.2.1 leads to this server" in said
     assert "orders a certificate for acme.example.com" in said
-    assert f"Copy what is new in {Path('config.yml').absolute()} (tls) to 192.0.2.8, too." in said
+    assert f"Copy the changes in {Path('config.yml').absolute()} (tls) to the other nodes: 192.0.2.8." in said
     assert "orders a certificate" not in run("-names=acme.example.com")[1]
 
 
@@ -275,7 +278,7 @@ def test_a_second_run_adds_the_variables_that_are_missing(run: Run) -> None:
     assert run(*VAULT, "-contact=me@example.com", "-challenge=rfc2136")[0] == 0
     code, said = run("-variables=secrets", "-check=false")
     assert code == 0, said
-    assert "stay as they are: RFC2136_TSIG_KEY\n" in said
+    assert "were not changed: RFC2136_TSIG_KEY\n" in said
     assert dotenv.read(Path(".env")) == {
         "RFC2136_NAMESERVER": "192.0.2.1",
         "RFC2136_TSIG_KEY": "me",
@@ -315,7 +318,7 @@ def test_it_starts_the_service_that_has_the_files_and_says_where_to_log_in(
     code, said = run("-check=false", answers=answers)
     assert code == 0, said
     assert started == [["systemctl", "enable", "--now", "acme-manager"]]
-    assert re.search(r"^The server runs. Open https://[\d.]+:8989 in a browser", said, re.MULTILINE)
+    assert re.search(r"^The server is running. Open https://[\d.]+:8989 in a browser", said, re.MULTILINE)
     assert f"cat {tmp_path}/storage.secret" in said
     Path("config.yml").unlink()
     _, said = run("-contact=me@example.com", "-check=false")  # in cloud-init
@@ -323,17 +326,31 @@ def test_it_starts_the_service_that_has_the_files_and_says_where_to_log_in(
     assert "Next, start the server" in said
 
 
-def test_a_ca_of_ones_own_takes_one_answer_or_one_command_later(run: Run) -> None:
+def test_a_private_ca_takes_one_answer_or_one_command_later(run: Run) -> None:
     assert run("-check=false", answers=("me@example.com", "", "", "", "yes", ""))[0] == 0
     asked, text = content(), Path("config.yml").read_text()
-    assert asked["issuer"].keys() == {"letsencrypt", "house-servers", "house-clients"}
-    Path("config.yml").write_text(text[: text.index("  house-")] + text[text.index("\nstorage:") :])
+    assert asked["issuer"].keys() == {"letsencrypt", "private-server", "private-client"}
+    Path("config.yml").write_text(text[: text.index("  private-server:")] + text[text.index("\nstorage:") :])
     assert [name for name, issuer in asked["issuer"].items() if not issuer.get("restricted")] == ["letsencrypt"]
-    code, output = run("-house-ca")
+    code, output = run("-private-ca")
     assert code == 0
-    assert "The private CA is restricted" in output
+    assert "The private CA is restricted: add private-server or private-client" in output
     assert content() == asked
-    assert run("-house-ca")[1] == "Nothing had to be changed.\n"
+    assert run("-private-ca")[1] == "Nothing had to be changed.\n"
+
+
+@pytest.mark.parametrize("existing_installation", [False, True])
+def test_house_ca_keeps_its_issuer_names_and_private_ca_adds_no_duplicates(run, existing_installation):
+    if existing_installation:
+        run("-contact=me@example.com", "-check=false")
+    code, output = run("-contact=me@example.com", "-check=false", "-house-ca")
+    assert code == 0
+    assert "add house-servers or house-clients" in output
+    code, output = run("-private-ca")
+    assert code == 0
+    assert "already has an issuer for clients, named house-clients" in output
+    roles = {name: issuer.get("role") for name, issuer in content()["issuer"].items()}
+    assert roles == {"letsencrypt": None, "house-servers": "servers", "house-clients": "clients"}
 
 
 def test_in_a_vault_people_make_that_ca_themselves(run: Run) -> None:

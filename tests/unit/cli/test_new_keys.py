@@ -25,7 +25,7 @@ def test_a_hash_is_replaced_where_it_is_and_all_else_stays(text: str) -> None:
 
 
 def test_a_hash_that_is_not_there_as_it_is_can_be_removed_by_hand() -> None:
-    with pytest.raises(InvalidRequest, match="remove the key there, then make one with -new"):
+    with pytest.raises(InvalidRequest, match="remove the key, then create one with -new"):
         with_new_hash("common: {}\n", OLD, NEW)
 
 

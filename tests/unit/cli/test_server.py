@@ -438,17 +438,17 @@ def test_a_command_gets_its_file_and_the_usual_flags(
 
     monkeypatch.setattr(backup, function, stand_in)
     assert server.main([command, "b.age", "-config-path", str(config)]) == 0
-    assert called == [("c", "b.age")]
+    assert server.main(["-config-path", str(config), command, "-backup.replace", "b.age"]) == 0
+    assert called == [("c", "b.age")] * 2
     assert served.config is None
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["backup"], "one file must follow the command: acme-manager-server backup FILE"),
-        (["restore", "a", "b"], "one file must follow the command: acme-manager-server restore FILE"),
-        (["-config-path=c.yml", "backup", "a"], "the command must come before the flags: acme-manager-server backup"),
-        (["back-up", "a"], "unexpected argument 'back-up'"),
+        (["backup"], "FILE is missing; usage: acme-manager-server backup FILE"),
+        (["restore", "a", "b"], "unexpected argument 'b'; usage: acme-manager-server restore FILE"),
+        (["back-up", "a"], "did you mean 'acme-manager-server backup'?"),
     ],
 )
 def test_a_wrong_command_ends_with_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:

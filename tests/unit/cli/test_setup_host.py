@@ -134,7 +134,7 @@ def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
     config.write_text("common: {certificate_dir: /certs/}\n")
     code, said = setup("-yes")
     assert (code, config.read_text()) == (1, "common: {certificate_dir: /certs/}\n")
-    assert "has no 'cmd_enabled: true'" in said.splitlines()[-1]
+    assert "set 'cmd_enabled: true'" in said.splitlines()[-1]
     with pytest.raises(AssertionError, match="the code is used"):  # without a web server, it has no command
         setup("-yes", "-web-server=none")
 
@@ -152,7 +152,7 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
         before = site.read_text()
         code, said = setup("-yes")
     assert (code, site.read_text()) == (1, before)
-    assert "something else has port" in said.splitlines()[-1]
+    assert "another process uses port" in said.splitlines()[-1]
     with pytest.raises(AssertionError, match="the code is used"):
         setup("-yes")
     monkeypatch.setattr(setup_host, "SYSTEMD", tmp_path)
@@ -172,7 +172,7 @@ def test_a_web_server_whose_files_somebody_has_put_back_reads_them_when_the_set_
     monkeypatch.setattr(WebServer, "is_here", True)
     monkeypatch.setattr(WebServer, "is_running", True)
     monkeypatch.setattr(WebServer, "apply", lambda _, change: applied.append(change.edits))
-    assert "Undo there what the set-up has changed" in setup("-undo", "-yes")[1]
+    assert "Revert them manually" in setup("-undo", "-yes")[1]
     site.write_text("old")
     assert (setup("-undo", "-yes")[0], applied) == (0, [[]])
 
@@ -206,4 +206,4 @@ def test_the_name_of_a_certificate_says_nothing_to_the_web_server(
     monkeypatch.setattr(setup_host.ThisHost, "use", lambda *_: HostCode("a", ["a.test"], entry, ""))
     code, said = setup("-yes")
     assert code == 1
-    assert "Request one with a simpler name" in said
+    assert "Request a certificate with a simpler name" in said

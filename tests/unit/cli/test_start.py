@@ -24,12 +24,12 @@ def test_the_version_is_told_without_importing_a_package(name: str) -> None:
     assert done.stdout.startswith(f"acme-manager-{name}, version ")
 
 
-@pytest.mark.parametrize(("name", "flag", "shown"), [("server", "-dns.list", "雨云"), ("client", "-help", "…")])
+@pytest.mark.parametrize(("name", "flag", "shown"), [("server", "-dns.list", "雨云"), ("client", "renew -help", "…")])
 def test_a_locale_without_unicode_is_no_obstacle(name: str, flag: str, shown: str) -> None:
     body = f"import sys; from acme_manager.cli.start import {name}; sys.exit({name}())"
     ascii_only = {**os.environ, "LC_ALL": "POSIX", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
     done = subprocess.run(
-        [sys.executable, "-c", body, flag], capture_output=True, env=ascii_only, timeout=120, check=False
+        [sys.executable, "-c", body, *flag.split()], capture_output=True, env=ascii_only, timeout=120, check=False
     )
     assert (done.returncode, done.stderr) == (0, b"")
     assert shown in done.stdout.decode()

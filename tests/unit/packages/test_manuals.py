@@ -33,5 +33,5 @@ def test_bash_completes_flags_and_commands(typed: str, offered: list[str]) -> No
 
 def test_a_manual_page_says_what_the_help_says() -> None:
     page = manuals.generate()["man/man1/acme-manager-server.1"]
-    assert "\\fB\\-ring.instance\\-port\\fR \\fIint\\fR\nPort of the ring" in page
+    assert "\\fB\\-ring.instance\\-port\\fR \\fIint\\fR\nTCP and UDP port" in page
     assert "Default: 7946" in page

@@ -56,5 +56,5 @@ def test_a_file_that_is_there_is_never_overwritten(tmp_path: Path) -> None:
     with pytest.raises(Conflict, match=r"new/storage\.secret would be overwritten"):
         Bundle.pack(old).unpack(new)
     assert [one.name for one in new.folder.iterdir()] == ["storage.secret"]
-    with pytest.raises(InvalidRequest, match="not in the folder"):
+    with pytest.raises(InvalidRequest, match="outside the configuration directory"):
         Bundle(folder="/", config=b"", env=b"", others={"../x": b""}).unpack(new)

@@ -87,7 +87,7 @@ def test_the_right_site_is_found_behind_lua_and_a_file_that_is_not_understood_is
     after, _ = change(text, "a.test")
     assert "ssl" not in after.splitlines()[0] + after.splitlines()[1]
     assert "ssl" in after
-    with pytest.raises(WebServerRefused, match="can't be read beyond"):
+    with pytest.raises(WebServerRefused, match="can't be parsed at"):
         change("server { listen 80 default_server; perl 'sub { '; }\nserver { server_name a.test; ", "a.test")
 
 

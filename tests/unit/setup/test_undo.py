@@ -62,7 +62,7 @@ def test_copies_are_kept_for_root_and_lines_that_others_have_changed_are_left_to
     config.write_text("one: 1\ntwo: 2\n")
     assert found.own() is None
     site.write_text(AFTER.replace("ours.pem;", "ours.pem; # mine"))
-    with pytest.raises(Conflict, match="Undo there what the set-up has changed") as told:
+    with pytest.raises(Conflict, match="Revert them manually") as told:
         found.edits()
     _, copy, now = shlex.split(str(told.value).split("`")[1])
     assert (Path(copy).read_text(), now) == (BEFORE, str(site))

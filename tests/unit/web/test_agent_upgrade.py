@@ -78,7 +78,7 @@ async def test_server_sends_no_upgrade_script_without_tls():
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ({"manager_url": "https://acme.test/api/v1", "tls_skip_verify": True}, "unverified server"),
+        ({"manager_url": "https://acme.test/api/v1", "tls_skip_verify": True}, "server is unverified"),
         ({"manager_url": "https://acme.test/api/v1,http://other.test/api/v1"}, "use https:// for other.test"),
     ],
 )

@@ -1,0 +1,151 @@
+"""The commands of `acme-manager-client`: the source of its help, man page and shell completions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, Command
+
+_CONNECTION_FLAGS = (
+    "client.config-path",
+    "client.manager-url",
+    "client.token-file",
+    "client.tls-ca-file",
+    "client.tls-pinned-key",
+)
+_NAME = "NAME is a certificate's name, its domain, or ISSUER/DOMAIN."
+
+
+def _command(
+    name: str,
+    arguments: str,
+    summary: str,
+    details: str,
+    *,
+    flags: Sequence[str],
+    examples: Sequence[str],
+    page: str = "agent.md",
+    aliases: Sequence[str] = (),
+) -> Command:
+    """Return a command that uses the agent's flags, and checks its arguments itself."""
+    return Command(
+        name=name,
+        summary=summary,
+        details=details,
+        arguments=arguments,
+        max_arguments=None,
+        examples=examples,
+        shown_flags=(*_CONNECTION_FLAGS, *flags),
+        aliases=aliases,
+        manual_page=page,
+    )
+
+
+AGENT = Command(
+    name="acme-manager-client",
+    summary="Run the ACME Manager agent, which requests, installs and renews this host's certificates.",
+    details="With a command, the program runs that command and exits.",
+    arguments="[COMMAND]",
+    examples=("status", "-dry-run", "-client.once"),
+    flags_class="acme_manager.client.flags:ClientFlags",
+    manual_page="agent.md",
+    commands=(
+        _command(
+            "status",
+            "[NAME…]",
+            "Show this host's certificates: days left, next renewal and pending actions.",
+            _NAME,
+            flags=("json",),
+            examples=("", "-json"),
+        ),
+        _command(
+            "list",
+            "[NAME…]",
+            "List the certificates on the server that this API token can read.",
+            _NAME,
+            flags=("json",),
+            examples=("", "-json"),
+        ),
+        _command(
+            "get",
+            "NAME…",
+            "Print a certificate and its chain as PEM.",
+            f"{_NAME} With -json, the output includes the private key if the server generated it.",
+            flags=("json",),
+            examples=("www.example.com > www.pem",),
+        ),
+        _command(
+            "renew",
+            "NAME…",
+            "Renew certificates now.",
+            f"{_NAME} The agent service then installs the new certificates.",
+            flags=("json", "yes"),
+            examples=("www.example.com",),
+        ),
+        _command(
+            "revoke",
+            "NAME…",
+            "Revoke certificates and delete them on the server.",
+            f"{_NAME} The command asks for confirmation.",
+            flags=("json", "yes"),
+            examples=("letsencrypt/www.example.com",),
+        ),
+        _command(
+            "delete",
+            "NAME…",
+            "Delete certificates on the server, and their files on this host.",
+            f"{_NAME} The command asks for confirmation. It also revokes them if common.revoke_on_delete is set.",
+            flags=("json", "yes"),
+            examples=("www.example.com",),
+        ),
+        _command(
+            "deliver",
+            "DESTINATION…",
+            "Deploy certificates to destinations, such as appliances, now.",
+            "DESTINATION is a name under 'destinations' in the agent's configuration. With -dry-run, the command "
+            "only tests the login and shows what would change.",
+            flags=("json", "dry-run"),
+            examples=("firewall -dry-run", "firewall"),
+            page="destinations.md",
+        ),
+        _command(
+            "report",
+            "PATH…",
+            "Send certificates found in files to the server's Discovery page.",
+            "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
+            flags=("password-file",),
+            examples=("/etc/ssl/private scan.xml",),
+            page="inventory.md",
+        ),
+        _command(
+            "eab",
+            "[CLIENT…]",
+            "Print this API token's External Account Binding (EAB) credentials.",
+            "An ACME client uses them to order from the built-in ACME server. With the name of a client, the command "
+            "prints the complete setup for that client.",
+            flags=("json",),
+            examples=("", "certbot"),
+            page="acme-server.md",
+            aliases=("acme-key",),
+        ),
+        _command(
+            "upgrade",
+            "",
+            "Upgrade the agent to the version that the server offers.",
+            "Run it as root. With -dry-run, the command only compares the versions.",
+            flags=("dry-run",),
+            examples=("-dry-run", ""),
+        ),
+        Command(
+            name="setup",
+            summary="Enroll this host, install a certificate and configure the web server.",
+            details="The install command on a certificate's page in the web UI runs setup for you. setup reads the "
+            "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
+            examples=("-server=https://acme.example.com:8989", "-undo"),
+            flags_class="acme_manager.cli.setup_host:SetupFlags",
+            manual_page="agent.md",
+        ),
+        HELP_COMMAND,
+        VERSION_COMMAND,
+    ),
+)

@@ -1,0 +1,204 @@
+"""Commands of a program: finding the command on a command line, printing its help, and rejecting typos."""
+
+from __future__ import annotations
+
+import difflib
+import textwrap
+from collections.abc import Mapping, Sequence
+from pkgutil import resolve_name
+
+import msgspec
+
+from acme_manager.build import manual
+from acme_manager.cli.goflags import (
+    HELP,
+    HELP_ALL,
+    UsageError,
+    argument_positions,
+    flag_lines,
+    parse,
+    refuse,
+)
+from acme_manager.config.flag import Flag, flags_of
+
+_WIDTH = 100
+_MIN_SIMILARITY = 0.7
+
+
+class Command(msgspec.Struct, frozen=True, kw_only=True):
+    """A program, or one of its commands, with everything that its help shows.
+
+    `flags_class` is a `module:Class` reference, so that only the command in use is imported. Without it, a command
+    accepts the flags of its parent, and its help shows those in `shown_flags`.
+    """
+
+    name: str
+    summary: str
+    details: str = ""
+    arguments: str = ""
+    min_arguments: int = 0
+    max_arguments: int | None = 0
+    examples: Sequence[str] = ()
+    flags_class: str = ""
+    shown_flags: Sequence[str] = ()
+    aliases: Sequence[str] = ()
+    commands: Sequence[Command] = ()
+    manual_page: str = ""
+
+    def find(self, name: str) -> Command | None:
+        """Return the subcommand with this name or alias."""
+        return next((command for command in self.commands if name in (command.name, *command.aliases)), None)
+
+
+HELP_COMMAND = Command(
+    name="help",
+    summary="Show the help of the program, or of one command.",
+    arguments="[COMMAND]",
+    max_arguments=None,
+    examples=("version",),
+)
+VERSION_COMMAND = Command(name="version", summary="Print the version.", examples=("",))
+
+
+class Invocation(msgspec.Struct, frozen=True):
+    """A command line, taken apart. `path` is the program, followed by the command and subcommand, if any."""
+
+    path: tuple[Command, ...]
+    words: list[str]  # everything except the names in `path`
+
+    @property
+    def command(self) -> str:
+        """The command's current name, even if an alias was typed. Empty without a command."""
+        return self.path[1].name if len(self.path) > 1 else ""
+
+    @property
+    def title(self) -> str:
+        """The program and its command, such as `acme-manager-server storage status`."""
+        return " ".join(command.name for command in self.path)
+
+    @property
+    def synopsis(self) -> str:
+        """The title with placeholders for the arguments and flags."""
+        return " ".join(filter(None, (self.title, self.path[-1].arguments, "[flags]")))
+
+    @property
+    def declared_flags(self) -> Sequence[Flag]:
+        """All flags that the command accepts."""
+        reference = next(command.flags_class for command in reversed(self.path) if command.flags_class)
+        return flags_of(resolve_name(reference))
+
+    @property
+    def arguments(self) -> list[str]:
+        """The words that are neither flags nor their values."""
+        return [self.words[position] for position in argument_positions(self.declared_flags, self.words)]
+
+
+def read_command_line(program: Command, words: Sequence[str]) -> Invocation:
+    """Find the command among the words. Raises SystemExit: 0 after printing help, 2 for a usage error."""
+    invocation = _find_command(Invocation((program,), list(words)))
+    wants_help = not HELP.isdisjoint(words)
+    if invocation.command == HELP_COMMAND.name and (invocation.arguments or not wants_help):
+        invocation = _find_command(Invocation((program,), invocation.words))
+        _reject_unknown_command(invocation)
+        wants_help = True
+    if wants_help:
+        print(help_text(invocation, all_flags=not HELP_ALL.isdisjoint(words)), end="")
+        raise SystemExit(0)
+    _reject_unknown_command(invocation)
+    _check_arguments(invocation)
+    return invocation
+
+
+def _find_command(invocation: Invocation) -> Invocation:
+    """Move the command from the words to the path. A command's name may also be the value of a flag before it."""
+    words = invocation.words
+    found = invocation
+    for position, word in enumerate(words):
+        command = invocation.path[-1].find(word)
+        if command is None:
+            continue
+        candidate = Invocation((*invocation.path, command), [*words[:position], *words[position + 1 :]])
+        flags = [*invocation.declared_flags, *candidate.declared_flags]
+        if argument_positions(flags, words)[:1] == [position]:
+            found = candidate  # the last one wins: in `-issuer backup init`, only `init` knows that -issuer has a value
+    return found if found is invocation else _find_command(found)
+
+
+def _reject_unknown_command(invocation: Invocation) -> None:
+    parent = invocation.path[-1]
+    positions = argument_positions(invocation.declared_flags, invocation.words)
+    if not (parent.commands and positions):
+        return
+    _check_flags(invocation, invocation.words[: positions[0]])
+    word = invocation.words[positions[0]]
+    suggestion = _suggest(word, invocation)
+    if suggestion:
+        refuse(f"{invocation.title}: unknown command '{word}', did you mean '{invocation.title} {suggestion}'?")
+    refuse(f"{invocation.title}: unknown command '{word}'; '{invocation.title} -help' lists the commands")
+
+
+def _suggest(word: str, invocation: Invocation) -> str:
+    """Return the command, subcommand or flag that is most similar to a word, or an empty string."""
+    commands = invocation.path[-1].commands
+    choices = {flag.name: f"-{flag.name}" for flag in invocation.declared_flags}
+    choices |= {inner.name: f"{command.name} {inner.name}" for command in commands for inner in command.commands}
+    choices |= {name: command.name for command in commands for name in (command.name, *command.aliases)}
+    matches = difflib.get_close_matches(word, choices, n=1, cutoff=_MIN_SIMILARITY)
+    return choices[matches[0]] if matches else ""
+
+
+def _check_flags(invocation: Invocation, words: Sequence[str]) -> None:
+    try:
+        parse(invocation.declared_flags, words)
+    except UsageError as error:
+        refuse(f"{invocation.title}: {error}")
+
+
+def _check_arguments(invocation: Invocation) -> None:
+    command = invocation.path[-1]
+    positions = argument_positions(invocation.declared_flags, invocation.words)
+    # The value of a mistyped flag looks like an argument, so report the flag first.
+    _check_flags(invocation, [word for position, word in enumerate(invocation.words) if position not in positions])
+    if len(positions) < command.min_arguments:
+        choices = ", ".join(inner.name for inner in command.commands)
+        advice = f"choose one of: {choices}" if choices else f"usage: {invocation.synopsis}"
+        refuse(f"{invocation.title}: {command.arguments} is missing; {advice}")
+    if command.max_arguments is not None and len(positions) > command.max_arguments:
+        extra = invocation.words[positions[command.max_arguments]]
+        refuse(f"{invocation.title}: unexpected argument '{extra}'; usage: {invocation.synopsis}")
+
+
+def help_text(invocation: Invocation, *, all_flags: bool) -> str:
+    """Return the help of a program or command: purpose, subcommands, flags and examples."""
+    command, declared = invocation.path[-1], invocation.declared_flags
+    if all_flags:
+        shown = list(declared)
+    elif command.flags_class:
+        shown = [flag for flag in declared if flag.common]
+    else:
+        shown = [flag for flag in declared if flag.name in command.shown_flags]
+    description = " ".join(filter(None, (command.summary, command.details)))
+    sections = [f"Usage: {invocation.synopsis}", textwrap.fill(description, _WIDTH, break_on_hyphens=False)]
+    if command.aliases:
+        sections.append(f"Also accepted as: {', '.join(command.aliases)}")
+    if command.commands:
+        sections.append(_command_list({inner.name: inner.summary for inner in command.commands}))
+    if shown:
+        sections.append("Flags (-name or --name, before or after the command):\n" + flag_lines(shown).rstrip())
+    examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
+    sections.append("\n".join(("Examples:", *examples)))
+    notes = []
+    if command.commands:
+        notes.append(f"Run '{invocation.title} COMMAND -help' for the flags and examples of a command.")
+    if shown and len(shown) < len(declared):
+        notes.append(f"Run '{invocation.title} -help-all' to list all flags.")
+    if command.manual_page:
+        notes.append(f"Manual: {manual(command.manual_page)}")
+    if notes:
+        sections.append("\n".join(notes))
+    return "\n\n".join(sections) + "\n"
+
+
+def _command_list(summaries: Mapping[str, str]) -> str:
+    width = max(map(len, summaries))
+    return "\n".join(("Commands:", *(f"  {name:<{width}}  {summary}" for name, summary in summaries.items())))

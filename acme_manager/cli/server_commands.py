@@ -1,0 +1,172 @@
+"""The commands of `acme-manager-server`: the source of its help, man page and shell completions."""
+
+from __future__ import annotations
+
+from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, Command
+
+_FILE_FLAGS = ("config-path", "env-config-path")
+_NODE_FLAGS = (*_FILE_FLAGS, "ring.instance-addr", "ring.instance-port", "ring.join-members")
+
+
+def _storage_command(name: str, summary: str, details: str, argument: str = "", example: str = "") -> Command:
+    count = 1 if argument else 0
+    return Command(
+        name=name,
+        summary=summary,
+        details=details,
+        arguments=argument,
+        min_arguments=count,
+        max_arguments=count,
+        examples=(example,),
+        shown_flags=_NODE_FLAGS,
+        manual_page="client-certificates.md" if name.startswith("ca-") else "storage.md",
+    )
+
+
+_STORAGE = Command(
+    name="storage",
+    summary="Inspect, snapshot or repair embedded storage.",
+    details="Run these commands on a node, with the same flags as its server.",
+    arguments="COMMAND",
+    min_arguments=1,
+    examples=("status", "snapshot /var/backups"),
+    shown_flags=_NODE_FLAGS,
+    manual_page="storage.md",
+    commands=(
+        _storage_command(
+            "status", "Show the storage nodes and their problems.", "The exit code is 1 if there is a problem."
+        ),
+        _storage_command(
+            "create",
+            "Initialize the storage of a new cluster without waiting for all nodes.",
+            "Nodes that are unreachable now can join later.",
+        ),
+        _storage_command(
+            "forget",
+            "Remove a permanently lost node from the storage cluster.",
+            "'storage status' shows the addresses of the nodes.",
+            "ADDRESS",
+            "10.0.0.3",
+        ),
+        _storage_command(
+            "snapshot",
+            "Save a snapshot of the whole storage.",
+            "If FILE is a directory, a new file is created in it. Restoring the snapshot requires the storage secret.",
+            "FILE",
+            "/var/backups",
+        ),
+        _storage_command(
+            "restore",
+            "Replace the whole storage with a snapshot.",
+            "The current data is saved to a new snapshot first.",
+            "FILE",
+            "storage.snap",
+        ),
+        _storage_command(
+            "ca-request",
+            "Write a CSR for the private CA's intermediate, to be signed by your own root CA.",
+            "Import the signed certificate with 'storage ca-signed'.",
+            "FILE",
+            "intermediate.csr",
+        ),
+        _storage_command(
+            "ca-signed",
+            "Import an intermediate certificate or a CRL signed by your own root CA.",
+            "FILE contains the intermediate, the root certificate and the root's CRL, or only a new CRL.",
+            "FILE",
+            "signed.pem",
+        ),
+        _storage_command(
+            "reset",
+            "Move this node's data aside, so that the node rejoins the cluster empty.",
+            "Stop the server on this node first. The other nodes must be running.",
+        ),
+    ),
+)
+
+SERVER = Command(
+    name="acme-manager-server",
+    summary="Run an ACME Manager server, which issues, stores and renews certificates.",
+    details="With a command, the program runs that command and exits.",
+    arguments="[COMMAND]",
+    examples=("-dev", "init", "-config-check", "-config-path=/etc/acme-manager/config.yml"),
+    flags_class="acme_manager.config.flags:Flags",
+    manual_page="index.md",
+    commands=(
+        Command(
+            name="init",
+            summary="Create this node's configuration, or change an existing one.",
+            details="On a terminal, init asks for every setting that no flag provides. If a configuration exists, "
+            "only the settings named by flags change.",
+            examples=("", "-contact=admin@example.com -ca=letsencrypt -challenge=http-01", "-private-ca"),
+            flags_class="acme_manager.cli.init_questions:InitFlags",
+            manual_page="installation.md",
+        ),
+        Command(
+            name="invite",
+            summary="Invite other hosts to join the cluster as nodes.",
+            details="Run it on a running node. For each address, it prints a join command and a one-time code.",
+            arguments="ADDRESS…",
+            max_arguments=None,
+            examples=("10.0.0.2 10.0.0.3",),
+            flags_class="acme_manager.cli.invite:InviteFlags",
+            manual_page="installation.md",
+        ),
+        Command(
+            name="join",
+            summary="Add this host to a cluster as a new node.",
+            details="Run 'acme-manager-server invite' on a running node first. HOST is that node's address or URL. "
+            "join asks for the one-time code, and copies the cluster's configuration and secrets to this host.",
+            arguments="HOST",
+            min_arguments=1,
+            max_arguments=1,
+            examples=("https://10.0.0.1:8989",),
+            flags_class="acme_manager.cli.join:JoinFlags",
+            manual_page="installation.md",
+        ),
+        Command(
+            name="api-key",
+            summary="Rotate an admin API key on all nodes, or create one.",
+            details="PURPOSE selects the key by its 'purpose' in common.api_keys, and is optional if there is only "
+            "one key. The old key stays valid for the time set by -overlap.",
+            arguments="[PURPOSE]",
+            max_arguments=1,
+            examples=("", "anna@example.com -new", "-end-old"),
+            flags_class="acme_manager.cli.api_key:ApiKeyFlags",
+            manual_page="security.md",
+        ),
+        Command(
+            name="backup",
+            summary="Write an encrypted backup of all data in storage.",
+            details="If FILE is a directory, a new file is created in it. -backup.recipient is required. The backup "
+            "does not include config.yml or .env.",
+            arguments="FILE",
+            min_arguments=1,
+            max_arguments=1,
+            examples=('/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',),
+            shown_flags=(*_FILE_FLAGS, "backup.recipient", "backup.interval", "ring.force-new-cluster"),
+            manual_page="backup.md",
+        ),
+        Command(
+            name="restore",
+            summary="Restore a backup into storage.",
+            details="Run it on one host, before you start the server there. -backup.identity-file is required. If "
+            "the restore is interrupted, run it again.",
+            arguments="FILE",
+            min_arguments=1,
+            max_arguments=1,
+            examples=("backup.age -backup.identity-file=backup-key.txt",),
+            shown_flags=(
+                *_FILE_FLAGS,
+                "backup.identity-file",
+                "backup.passphrase-file",
+                "backup.replace",
+                "ring.force-new-cluster",
+            ),
+            manual_page="backup.md",
+        ),
+        _STORAGE,
+        HELP_COMMAND,
+        VERSION_COMMAND,
+    ),
+)
