@@ -72,7 +72,7 @@ async def open_node_ring(context: NodeContext, storage: VaultStorage) -> AsyncIt
         bound = UdpTcpTransport.bind(*settings.address.bind)
     except OSError as error:
         where = join_host_port(*settings.address.bind)
-        message = f"the ring can't listen on {where} (-ring.instance-port): {error}"
+        message = f"cluster gossip can't listen on {where} (-ring.instance-port): {error}"
         raise wrong_flag("-ring.instance-addr", message) from error
     fences = StoredFence(
         storage,

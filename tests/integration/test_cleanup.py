@@ -114,9 +114,7 @@ async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: 
             await running.program.stop()
             running.program.argv += ("-cleanup", "-cleanup.interval=1s")
             await running.start()
-            denied = (
-                r"Vault denies update on secret/destroy/certificates/alice/\S+\. The AppRole's policy needs all rules"
-            )
+            denied = r"Vault denies update on secret/destroy/certificates/alice/\S+\. Add all rules"
 
             async def says_what_is_denied() -> bool:
                 await trio.lowlevel.checkpoint()

@@ -165,7 +165,7 @@ async def test_a_password_that_the_proxy_refuses_is_sent_with_the_first_message_
             with pytest.raises(MessageFailed, match="407 Proxy Authentication Required"):
                 await send_by_apprise("jsons://chat.example/a-token", message(), proxy.variable())
         assert len(proxy.heads) == 2
-        assert "refuses the user name and password" in await ask(proxy.variable())  # the CA's connections know it, too
+        assert "rejects the user name and password" in await ask(proxy.variable())  # the CA's connections know it, too
         assert proxy.passwords == 1
 
 

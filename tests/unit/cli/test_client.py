@@ -66,7 +66,7 @@ def test_config_check_starts_the_programs_of_destinations(
     program.write_text("#!/usr/bin/env no-such-shell\n")
     program.chmod(0o755)
     own = f"program: {program}, checksum: {hashlib.sha256(program.read_bytes()).hexdigest()}"
-    assert f"'{program} describe' ends with exit code 127" in said(own, 1)
+    assert f"'{program} describe' exited with code 127" in said(own, 1)
     program.write_text("#!/bin/sh\nexit 2\n")  # it need not describe itself
     own = f"program: {program}, checksum: {hashlib.sha256(program.read_bytes()).hexdigest()}"
     warned, valid = said(own, 0).splitlines()

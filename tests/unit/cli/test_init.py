@@ -150,7 +150,7 @@ def test_what_helps_with_a_ca_is_a_flag_while_there_is_no_file(run: Run) -> None
             code, said = run(VAULT[0], "-contact=me@example.com", f"-ca={address}")
         finally:
             server.shutdown()
-    assert (code, f"there is nothing at {address} (404); unless ACME is off there, correct -ca\n" in said) == (1, True)
+    assert (code, f"no ACME directory at {address} (404); enable ACME at the CA, or correct -ca\n" in said) == (1, True)
 
 
 def test_a_second_run_changes_what_it_is_told_and_no_secret(run: Run) -> None:
@@ -250,8 +250,8 @@ def test_who_names_the_server_learns_first_whether_the_ca_finds_it_and_then_what
     text = Path("config.yml").read_text().replace("common:", "common:\n  ring_members: [192.0.2.8, 127.0.0.1]")
     Path("config.yml").write_text(text)
     for name, words in {
-        "elsewhere": "it leads to another one. Nothing was changed: have the web server",
-        "missing": "it has neither an A nor an AAAA record",
+        "elsewhere": "it leads to another one. Nothing was changed: configure the web server",
+        "missing": "the name has neither an A nor an AAAA record",
     }.items():
         code, said = run(f"-names={name}.example.com", "-contact=you@example.com")
         assert (code, words in said, Path("config.yml").read_text()) == (1, True, text), said

@@ -151,7 +151,7 @@ def test_config_check_warns_of_variables_that_may_be_set_on_another_host(
     assert server.main(["-config-check"]) == 0
     said = capsys.readouterr()
     assert said.out == "config file is valid\n"
-    assert said.err.startswith("warning: CLOUDFLARE_DNS_API_TOKEN: is not set for the server; it must be")
+    assert said.err.startswith("warning: CLOUDFLARE_DNS_API_TOKEN: is not set in the server's environment")
 
 
 def test_config_check_warns_of_storage_that_this_host_can_not_run(
