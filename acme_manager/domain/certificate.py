@@ -190,17 +190,23 @@ def _identifiers(domain: str, san: str) -> tuple[Identifier, ...]:
 
 @attrs.frozen(kw_only=True)
 class CertificateParams:
-    """The body of POST and PUT `/api/v1/certificate`.
+    """The body of POST and PUT `/api/v1/certificate`: the settings of a certificate.
 
-    `domain`, the main name, is a DNS name, a `*.` wildcard, a Unicode name or an IP address; `san` has additional ones,
-    separated by commas, semicolons, blanks or line breaks. Of a pasted URL only the host counts. `name` identifies the
-    certificate, so that issuer and domain can change. `csr` is a PEM CSR with exactly these names, also in base64;
-    without it, the server generates a key of the type `key_type`: `rsa2048`, `rsa3072`, `rsa4096`, `ec256` or `ec384`.
-    `bundle` includes the whole chain in `cert`. `days` is the lifetime to request, if the CA offers a choice, and
-    `renewal_days` how many days before expiry to renew: `N` or `MIN-MAX`. `dns_challenge` or `http_challenge` replaces
-    the issuer's challenge. `labels` are `key=value,key2=value2`. `profile` is one of the CA's. With PUT, `revoke`
-    revokes the old certificate once the new one is stored, for the `reason` (as for DELETE; `superseded` if empty).
-    With `reuse_key`, renewals keep the key that the server generated; a PUT without `reuse_key` keeps the setting.
+    - `domain`: the primary name: a DNS name, a `*.` wildcard, a Unicode name or an IP address. From a URL, only the
+      host is used.
+    - `san`: additional names, separated by commas, semicolons, spaces or line breaks.
+    - `name`: an optional identifier for the certificate, which lets you change `issuer` and `domain` later.
+    - `csr`: a CSR in PEM, optionally base64-encoded, with exactly these names. Without it, the server generates a key.
+    - `key_type`: the type of a server-generated key: `rsa2048`, `rsa3072`, `rsa4096`, `ec256` or `ec384`.
+    - `reuse_key`: keep the server-generated key at renewals. A PUT without this field keeps the current setting.
+    - `bundle`: include the whole chain in `cert`.
+    - `days`: the lifetime to request, if the CA offers a choice.
+    - `renewal_days`: how many days before expiry to renew: `N` or `MIN-MAX`.
+    - `dns_challenge`, `http_challenge`: override the issuer's default challenge.
+    - `labels`: `key=value,key2=value2`.
+    - `profile`: one of the CA's certificate profiles.
+    - `revoke`, `reason`: with PUT, revoke the old certificate after the new certificate is stored. `reason` is an RFC
+      5280 revocation reason, by name or number; the default is `superseded`.
     """
 
     domain: str = attrs.field(default="", converter=bare_name)

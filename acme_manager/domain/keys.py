@@ -295,7 +295,9 @@ def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
     if set(csr.names) != set(identifiers):
         theirs = [one for one in csr.names if one != domain]
         raise InvalidRequest(
-            f"CSR Domains should match 'SAN' parameter. SAN: {_listed(san)} - CSR domains: {_listed(theirs)}", "csr"
+            f"CSR Domains should match 'SAN' parameter. SAN: {_listed(san)} - CSR domains: {_listed(theirs)}. "
+            + _describe_name_mismatch(csr.names, identifiers),
+            "csr",
         )
     if csr.not_ascii:
         told = (
@@ -344,6 +346,19 @@ def _has_second_list_of_names(request: x509.CertificateSigningRequest) -> bool:
         visible = 1 if alternative_names(request) else 0
         return request.tbs_certrequest_bytes.count(_SAN_OID_DER) > visible
     return any(_SAN_OID_DER in extensions and extensions != lists[0] for extensions in lists[1:])
+
+
+def _describe_name_mismatch(csr_names: Sequence[Identifier], requested: Sequence[Identifier]) -> str:
+    """Return which names only the CSR has, which only the request has, and how to correct that."""
+    only_in_csr = sorted(map(str, set(csr_names) - set(requested)))
+    only_requested = sorted(map(str, set(requested) - set(csr_names)))
+    sentences = []
+    if only_in_csr:
+        sentences.append(f"The CSR has names that the request lacks: {', '.join(only_in_csr)}")
+    if only_requested:
+        sentences.append(f"The request has names that the CSR lacks: {', '.join(only_requested)}")
+    sentences.append("Correct 'san', or generate a CSR with exactly the names in 'domain' and 'san'")
+    return ". ".join(sentences)
 
 
 def _listed(names: Iterable[Identifier]) -> str:

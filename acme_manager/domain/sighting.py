@@ -37,10 +37,10 @@ _REPEATED = frozenset({"owner", "by", "reporter", "issuer", "encryption", "progr
 
 @attrs.frozen(kw_only=True)
 class Found:
-    """A `certificate` (PEM), and where it was seen.
+    """A discovered `certificate` (PEM), and where it was found.
 
-    `place` is an address with a port, or the entry of a public log; `file` a file, with its host; `program` what
-    answers there.
+    `place` is an endpoint (`host:port`) or an entry of a Certificate Transparency log. `file` is a file path with its
+    host. `program` is the service that listens on the endpoint.
     """
 
     certificate: str = ""
@@ -51,10 +51,10 @@ class Found:
 
 @attrs.frozen(kw_only=True)
 class Findings:
-    """What one source has seen: `by` is its name, like `nmap`.
+    """The certificates that one discovery source has found. `by` is the name of the source, such as `nmap`.
 
-    What it sees at a place replaces what it has seen there before. If this is `complete`, all else that it has seen is
-    gone.
+    A certificate replaces the certificate that the same source reported earlier for the same endpoint or file. If
+    `complete` is true, all earlier results of the source that are not in this request are removed.
     """
 
     by: str = attrs.field(default="", converter=safe_text)

@@ -369,7 +369,7 @@ def _worth_reading(infos: Sequence[VersionInfo], rules: CleanupRules) -> list[Ve
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that would be done, or that is skipped for a reason worth knowing. Version 0 is the whole secret."""
+    """One action of the storage cleanup on a version of a secret, with the reason. Version 0 means the whole secret."""
 
     action: str
     secret: str

@@ -26,7 +26,7 @@ from acme_manager.errors import NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.base import Base
 
-_TEAM_ADVICE = "an administrator can change that on the page Teams"
+_TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams page"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -99,7 +99,10 @@ class Authorization:
     def _check_issuer(self, caller: Token, owner: str, issuer: str) -> None:
         team = self.base.state.team(owner)
         if not allows_issuer(team.issuers, issuer):
-            message = f"'{owner}' may not use the issuer '{issuer}', only {listed(team.issuers)}: {_TEAM_ADVICE}"
+            message = (
+                f"'{owner}' may not use the issuer '{issuer}'. Use one of the allowed issuers "
+                f"({listed(team.issuers)}), or {_TEAM_ADVICE}"
+            )
             raise NameNotAllowed(message, issuer)
         self._check_grant(caller, owner, issuer)
 
@@ -122,7 +125,10 @@ class Authorization:
         patterns = self.base.state.team(owner).names
         refused = self._not_held(owner, issuer, refused_names(patterns, identifiers))
         if refused:
-            message = f"'{owner}' may not have {listed(refused)}, only {listed(patterns)}: {_TEAM_ADVICE}"
+            message = (
+                f"'{owner}' may not request {listed(refused)}. Use the team's allowed names ({listed(patterns)}), or "
+                f"{_TEAM_ADVICE}"
+            )
             raise NameNotAllowed(message, refused[0])
 
     def _check_quota(self, wanted: Certificate) -> None:
@@ -141,7 +147,11 @@ class Authorization:
         usage = f"{stored} certificates"
         if in_progress:
             usage += f" and {in_progress} in progress"
-        raise NameNotAllowed(f"'{owner}' has {usage}, and may not have more than {quota}: {_TEAM_ADVICE}", names[0])
+        raise NameNotAllowed(
+            f"'{owner}' has {usage}, and its certificate quota is {quota}. Delete unused certificates, or "
+            f"{_TEAM_ADVICE}",
+            names[0],
+        )
 
     def _not_held(self, owner: str, issuer: str, names: Sequence[str]) -> Sequence[str]:
         """Return the names that no certificate of the owner has from this issuer."""

@@ -263,7 +263,7 @@ def _speed(config: IssuerConfig) -> Speed:
 
 
 class Reader(msgspec.Struct, frozen=True, kw_only=True):
-    """A token that can read new keys. The `purpose` of a host's own token is `host`, and its name."""
+    """A token that can read the new private keys. A host's token has the `purpose` `host HOSTNAME`."""
 
     id: str
     owner: str

@@ -178,7 +178,8 @@ class Order:
         self._tell(wait)
 
     def _tell(self, wait: float) -> None:
-        told = OrderUnderWay(f"issuer '{self.issuer}': {self._stage}; the same request joins the order", wait)
+        advice = "the order continues, so repeat the same request to get the result"
+        told = OrderUnderWay(f"issuer '{self.issuer}': {self._stage}; {advice}", wait)
         patience = min(self.patience, self.settings.common.cert_timeout)
         self.job.tell(InterimAnswer(told, trio.current_time() + wait, patience if wait < patience else 0.0))
 

@@ -115,7 +115,7 @@ async def test_a_token_for_all_names_is_refused_with_the_reason() -> None:
         client, token = await registered(house), await house.token(domains=())
         answer = await decide(house, "approve", account=id_of(client), token=token.id)
         assert answer.status_code == 400
-        assert "not limited to some names" in (await answer.get_json())["detail"]
+        assert "has no list of allowed names" in (await answer.get_json())["detail"]
         assert len(await waiting(house)) == 1
 
 
@@ -133,7 +133,7 @@ async def test_a_refused_client_is_told_and_can_still_be_approved() -> None:
         for path, wanted, kid in (("new-account", {}, ""), ("new-order", {}, client.account)):
             answer, problem = await client.post(path, wanted, kid=kid)
             assert (answer.status_code, kind(problem)) == (403, "unauthorized")
-            assert "an administrator has refused this client" in problem["detail"]
+            assert "an administrator has denied this ACME client" in problem["detail"]
         (entry, _) = await entries(house, action="acme_account.refuse")
         assert (entry.object, entry.detail) == (id_of(client), "client: unknown/2")
         await decide(house, "approve", account=id_of(client), token=(await house.token()).id)

@@ -50,7 +50,8 @@ async def test_a_name_that_the_token_may_not_have_is_named() -> None:
     async with open_house() as house:
         answer, problem = await (await house.registered()).order("www.example.com", "www.example.org")
         assert (answer.status_code, kind(problem)) == (403, "rejectedIdentifier")
-        assert "may not have www.example.org, only: *.example.com, example.com" in problem["detail"]
+        assert "may not request www.example.org" in problem["detail"]
+        assert "allowed names: *.example.com, example.com" in problem["detail"]
         assert f"(request {answer.headers['X-Request-ID']})" in problem["detail"]
         assert [one["identifier"]["value"] for one in problem["subproblems"]] == ["www.example.org"]
         assert "Replay-Nonce" in answer.headers

@@ -249,8 +249,16 @@ def test_a_request_signed_with_sha_1_says_so() -> None:
             "a.example,b.example",
             r"CSR Domains should match 'SAN' parameter. SAN: \[b.example\] - CSR domains: \[c.example\]",
         ),
-        (_csr("a.example", x509.DNSName("b.example")), "a.example", r"SAN: \[\] - CSR domains: \[b.example\]"),
-        (_csr("a.example"), "a.example,b.example", r"SAN: \[b.example\] - CSR domains: \[\]"),
+        (
+            _csr("a.example", x509.DNSName("b.example")),
+            "a.example",
+            r"SAN: \[\] - CSR domains: \[b.example\]\. The CSR has names that the request lacks: b.example\. Correct 'san'",
+        ),
+        (
+            _csr("a.example"),
+            "a.example,b.example",
+            r"CSR domains: \[\]\. The request has names that the CSR lacks: b.example\. Correct 'san'",
+        ),
         (_csr("bücher.example"), "bücher.example", "with 'xn--bcher-kva.example' instead of 'bücher.example'"),
         (_csr("bücher.example", x509.DNSName("xn--bcher-kva.example")), "bücher.example", ""),
     ],

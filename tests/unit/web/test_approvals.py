@@ -85,7 +85,7 @@ async def test_certificate_is_issued_once_it_is_approved():
     ("changed_team", "error"),
     [
         (Team(groups=("others",)), "the permissions of the requester 'alice' were removed"),
-        (Team(groups=(GROUP,), names=("*.shop.example",)), f"'shop' may not have {NAME}"),
+        (Team(groups=(GROUP,), names=("*.shop.example",)), f"'shop' may not request {NAME}"),
     ],
 )
 async def test_request_is_authorized_again_after_approval(changed_team, error):

@@ -126,7 +126,7 @@ async def test_somebody_in_several_teams_changes_between_their_owners() -> None:
         assert ("mail.example" in other.text, "web.example" in other.text) == (True, False)
         assert "Owner mail, scopes: read." in other.id("account-menu").text
         refused = await desk.browser.submit(other.form("login-owner"), owner="secret")
-        assert "none of your groups is for the owner 'secret'" in refused.text
+        assert "none of your SSO groups may act for the owner 'secret'" in refused.text
         assert "secret.example" not in (await desk.browser.get("certificates")).text
         assert [one["owner"] for one in await entries(desk.api, "?action=login&actor=alice")] == ["mail", "mail", "web"]
 
@@ -239,8 +239,8 @@ async def test_a_name_that_means_harm_makes_no_owner() -> None:
     [
         ({"state": "of another"}, 401, "a login started in this browser"),
         ({"state": ""}, 401, "a login started in this browser"),
-        ({"iss": "https://evil.example"}, 401, "a different provider"),
-        ({"code": ""}, 401, "has no code"),
+        ({"iss": "https://evil.example"}, 401, "a different identity provider"),
+        ({"code": ""}, 401, "has no authorization code"),
         ({"code": "stolen"}, 401, "took too long"),
         ({"error": "access_denied", "error_description": "<b>no</b>"}, 401, "cancelled"),
     ],

@@ -46,7 +46,7 @@ async def test_whoever_requests_a_name_of_another_owner_is_told_before_and_after
         blog, shop = await owner(api, username="blog"), await owner(api, username="shop")
         page = await blog.get("certificate?owner=blog&issuer=test&domain=pay.example.com")
         assert "Another owner also has a certificate for pay.example.com." in page.said
-        title = "blog got a certificate for pay.example.com, too"
+        title = "blog also obtained a certificate for pay.example.com"
         assert title in (await shop.get()).text
         assert title in (await (await administrator(api)).get()).text
         assert title not in (await blog.get()).text

@@ -241,7 +241,7 @@ async def test_a_token_is_made_renewable_for_its_host_with_one_click_or_from_the
         form = (await admin.get(f"token-replace?id={made.id}")).form("token-replace")
         assert form.values["renewable_for"] == "", "the 165 days that are left are fewer than a new secret lasts"
         wrong = await admin.submit(form, duration="", renewable_for="2y")
-        assert "never ends" in wrong.text
+        assert "never expires" in wrong.text
         await admin.submit(form, renewable_for="")
         assert api.services.tokens.get(made.id).renewal is None
         assert (await admin.get("tokens")).has_form("token-renewal")
@@ -257,7 +257,7 @@ async def test_of_two_who_replace_a_token_the_second_is_told() -> None:
         secret = secret_of(await first.submit(forms[0], duration="1d"))
         told = await second.submit(forms[1], duration="2d")
         assert told.status == 409
-        assert "token 'web' has been changed meanwhile" in told.text
+        assert "token 'web' was changed by another request" in told.text
         assert await status_of(api, secret) == 200
         again = await second.submit(told.form("token-replace"))
         assert [await status_of(api, one) for one in (secret, secret_of(again))] == [401, 200]

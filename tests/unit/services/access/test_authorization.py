@@ -127,9 +127,9 @@ async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.certificates.request(ALICE, wish(name="old", domain="old.example"))
         await world.services.teams.put("alice", Team(names=("*.shop.example",)))
-        with pytest.raises(NameNotAllowed, match=r"may not have old\.example"):
+        with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
             await world.certificates.request(ALICE, wish(domain="old.example", issuer="other"))
-        with pytest.raises(NameNotAllowed, match=r"may not have old\.example"):
+        with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
             await world.certificates.update(ALICE, wish(name="old", domain="old.example", issuer="other"))
 
 

@@ -28,9 +28,15 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
 @pytest.mark.parametrize(
     ("asked", "told"),
     [
-        ({"domain": "blog.example"}, "'alice' may not have blog.example, only *.shop.example"),
-        ({"domain": "a.shop.example", "san": "blog.example"}, "may not have blog.example"),
-        ({"domain": "a.shop.example", "issuer": "other"}, "may not use the issuer 'other', only test"),
+        (
+            {"domain": "blog.example"},
+            "'alice' may not request blog.example. Use the team's allowed names (*.shop.example)",
+        ),
+        ({"domain": "a.shop.example", "san": "blog.example"}, "may not request blog.example"),
+        (
+            {"domain": "a.shop.example", "issuer": "other"},
+            "may not use the issuer 'other'. Use one of the allowed issuers (test)",
+        ),
     ],
 )
 async def test_a_team_gets_only_what_it_may_have(asked: dict[str, Any], told: str) -> None:
@@ -98,7 +104,7 @@ async def test_bulk_actions_heed_teams() -> None:
         moved = await world.services.quick_changes.transfer(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
-        assert "may not have b.example" in moved.why
+        assert "may not request b.example" in moved.why
 
 
 async def test_no_chain_of_tokens_widens_what_a_team_may_have() -> None:

@@ -48,7 +48,7 @@ def responses(world: World) -> list[str]:
 
 async def told(world: World, within: float = 31) -> float:
     """Ask for a certificate, and return the Retry-After of the answer."""
-    with trio.fail_after(within), pytest.raises(OrderUnderWay, match="the same request joins the order") as caught:
+    with trio.fail_after(within), pytest.raises(OrderUnderWay, match="repeat the same request") as caught:
         await world.certificates.request(ALICE, wish())
     return caught.value.retry_after
 
