@@ -147,7 +147,9 @@ def secret(*names: str) -> str:
     if value:
         secrets.append(value)
     if not value.isascii() or not value.isprintable():
-        raise Refused(f"{names[0]}: it contains characters that are not allowed in HTTP headers")
+        raise Refused(
+            f"{names[0]} contains characters that are not allowed in HTTP headers: copy the value again as plain text"
+        )
     return value
 
 
@@ -182,7 +184,7 @@ def address(name: str, what: str, default: str = "") -> str:
     except ValueError:
         good = False
     if not good or not (url.isascii() and url.isprintable()):
-        raise Refused(f"{name}: it must be {what}, such as https://host:8443, without a user name and password")
+        raise Refused(f"{name} must be {what}, such as https://host:8443, without a user name and password")
     return url
 
 
@@ -232,7 +234,7 @@ def proxy_handlers(url: urllib.parse.SplitResult) -> list[urllib.request.BaseHan
     except ValueError:
         good = False
     if proxy and not good:
-        raise Refused(f"{url.scheme.upper()}_PROXY: it must be a URL like http://proxy.example:3128")
+        raise Refused(f"{url.scheme.upper()}_PROXY must be a URL like http://proxy.example:3128")
     return []
 
 
@@ -274,11 +276,11 @@ def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, ti
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLCertVerificationError):
-            why = f"{reason.verify_message}; SSL_CERT_FILE can specify a file with its CA"
-            raise Refused(f"{parts.netloc} can't be trusted: {why}") from None
+            why = f"{reason.verify_message}; set SSL_CERT_FILE to a file with the certificate of its CA"
+            raise Refused(f"the TLS certificate of {parts.netloc} can't be trusted: {why}") from None
         why = getattr(reason, "strerror", None) or str(reason) or type(reason).__name__
         if len(handlers) == 1 and urllib.request.getproxies().get(parts.scheme, "").startswith("https:"):
-            why += f"; {parts.scheme.upper()}_PROXY is https://, and this program speaks only http:// to a proxy"
+            why += f"; {parts.scheme.upper()}_PROXY is an https:// URL, but this plugin supports only http:// proxies"
         raise Refused(f"{parts.netloc} can't be reached: {why}", "unavailable") from None
     if 300 <= status < 400:
         raise Refused(f"{parts.netloc} redirects (HTTP status {status}); configure the address that it redirects to")
@@ -323,7 +325,11 @@ def main(describe: Callable[[], dict[str, Any]], change: Callable[[str, str, str
     except Refused as refused:
         why = refused
     except (AttributeError, IndexError, KeyError, TypeError, ValueError) as defect:  # unexpected format of a response
-        why = Refused(f"the server's response can't be understood ({type(defect).__name__})", "unavailable")
+        why = Refused(
+            f"the DNS provider's response has an unexpected format ({type(defect).__name__}): check the configured API "
+            "URL",
+            "unavailable",
+        )
     for value in secrets:
         why.error = why.error.replace(value, "****")
     document = {"error": why.error, "cause": why.cause, "retry_after": why.retry_after}

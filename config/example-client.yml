@@ -1,31 +1,35 @@
-# acme-manager-client: every key with its default, or with an example if it has none (see docs/agent-configuration.md).
-# Commented-out keys have the value shown, or are not set.
+# Example configuration of the ACME Manager agent (acme-manager-client). Reference: docs/agent-configuration.md
+# Commented-out settings show their default value, or an example if they have no default.
 
 common:
   # Defaults for the certificates below.
-  # cert_days: 0                       # requested lifetime in days; 0: as long as the CA allows
-  # cert_days_renewal: 20-30           # validated but not used: the server has its own
+  # cert_days: 0                       # requested lifetime in days; 0 uses the CA's default
+  # cert_days_renewal: 20-30           # days before expiry at which an imported certificate is replaced
 
-  # Files on this host.
+  # Install the certificates and keys as files on this host.
   certificate_deploy: true
   certificate_dir: /var/lib/acme-manager-client/certificates/
-  # certificate_dir_perm: 0711         # lets services pass that do not run as root; 0700 if not set
+  # certificate_dir_perm: 0711         # lets non-root services enter the directory; default 0700
   # certificate_file_perm: 0600
   # certificate_keyfile_perm: 0600
   # certificate_file_ext: .crt
   # certificate_keyfile_ext: .key
   # certificate_ca_file_ext: .ca.crt
-  # certificate_plain_files: false       # true: for containers that mount single files
-  # certificate_keyfile_no_generate: false
+  # certificate_plain_files: false       # true: plain files instead of symlinks, for containers that mount single files
+  # certificate_keyfile_no_generate: false   # true: use only existing key files
 
-  # Also store keys in Vault; requires storage.vault below.
+  # Back up certificates and their private keys to Vault; requires storage.vault below.
   # certificate_backup: false
 
-  # Find out which services on this host show which certificate.
-  # look: true
-  # reload: false                      # true: reload those that still show an old one (needs cmd_enabled)
+  # Deployment verification: check with TLS handshakes that the services on this host serve the installed certificates.
+  # verify: true
+  # reload: false                      # true: reload services that serve an outdated certificate (needs cmd_enabled)
 
-  # Commands: split into arguments and run without a shell, unless cmd_shell is true.
+  # Discovery: report certificates on this host that ACME Manager doesn't manage to the server's Discovery page.
+  # discover: true
+
+  # Hooks: pre_cmd_run runs before a change on the server, and post_cmd_run after certificate files have changed.
+  # Commands run without a shell, unless cmd_shell is true. Timeouts are in seconds.
   cmd_enabled: true
   # cmd_shell: false
   # pre_cmd_run: /usr/local/bin/before-certificates
@@ -34,14 +38,14 @@ common:
   # post_cmd_timeout: 60
 
   # Revoking and deleting certificates.
-  # revoke_on_update: false
-  # revoke_on_delete: false
-  # delay_before_delete: 7d
+  # revoke_on_update: false            # true: revoke the old certificate after it was reissued
+  # revoke_on_delete: false            # true: revoke a certificate when it is deleted
+  # delay_before_delete: 7d            # how long to keep a certificate that was removed from this file
 
-  # Issuers whose own CA services on this host shall know: it is kept as files (docs/client-certificates.md).
-  # trust: [house-clients]
+  # Install the root certificates and CRLs of these private CAs, for verifying clients (docs/client-certificates.md).
+  # trust: [private-client]
 
-  # The server.
+  # Requests to the server: timeout and retries. Times are in seconds.
   # certificate_timeout: 270
   # http_client_retry_max: 4
   # http_client_retry_wait_min: 1
@@ -66,23 +70,23 @@ certificate:
     # profile: tlsserver
     formats: [combined, pkcs12]
     # format_password: changeit
-    # format_alias: shop         # the entry's name in PKCS#12 and JKS files, instead of the domain
-    # pkcs12_legacy: false       # for Windows Server 2016 and older devices
+    # format_alias: shop         # alias in PKCS#12 and JKS files; default: the domain
+    # pkcs12_legacy: false       # true: 3DES encryption, for Windows Server 2016 and older devices
     # key_format: pkcs8          # or traditional
-    # key_renewal: keep
+    # key_renewal: keep          # or renew, for a new key when the certificate is reissued
     # owner: haproxy
     # group: haproxy
-    # check: 127.0.0.1:443
+    # check: 127.0.0.1:443       # verify that this address serves the certificate
     # post_cmd_run: systemctl reload haproxy
-    # rollback: false
+    # rollback: false            # true: restore the previous version if post_cmd_run fails
     # destinations: [nas]
-    # device_key: false          # true: the destination makes the key
+    # device_key: false          # true: the destination generates the private key itself
 
-  # - domain: intern.example.com
+  # - domain: intranet.example.com
   #   issuer: internal
-  #   http_challenge: kvring
+  #   http_challenge: builtin
 
-# destinations:                      # things without an agent, see docs/destinations.md
+# destinations:                      # appliances and services that can't run an agent; see docs/destinations.md
 #   - name: nas
 #     program: ssh
 #     env:
@@ -92,7 +96,7 @@ certificate:
 #       COMMAND: nginx -s reload
 #     check: nas.example.com:443
 #     timeout: 300
-#     # checksum: "…"                  # sha256sum FILE, if `program` is the path of your own
+#     # checksum: "…"                  # SHA-256 of the file, if `program` is the path of your own program
 #     # user: nobody
 
 # storage:
@@ -109,4 +113,4 @@ certificate:
 #     # retry_wait_min: 1
 #     # retry_wait_max: 10
 #     # ca_file: /etc/acme-manager/vault-ca.pem
-#     # allow_plain_http: false    # accept an http URL of another host
+#     # allow_plain_http: false    # true: allow an http:// URL for a Vault on another host

@@ -71,11 +71,15 @@ class FoundCertificate:
 def find(folder: Path, password: str = "") -> Search:
     """Search a folder and everything below it. Raises ImportRefused."""
     if not folder.is_dir():
-        raise ImportRefused(f"{folder} is not a folder; specify the one where certbot, lego or acme.sh keeps its files")
+        raise ImportRefused(
+            f"{folder} is not a directory: give -import the directory where certbot, lego or acme.sh keeps its files"
+        )
     search = Search(password)
     for number, file in enumerate(files_below(folder, {VERSIONS}, search.troubles)):
         if number == _MOST_FILES:
-            raise ImportRefused(f"{folder} has more than {_MOST_FILES} files; specify a folder with certificates only")
+            raise ImportRefused(
+                f"{folder} has more than {_MOST_FILES} files: give -import a directory that contains only certificates"
+            )
         search.read(file)
     search.match()
     return search
@@ -198,8 +202,8 @@ class Adopted(msgspec.Struct, frozen=True, kw_only=True):
         result = "imported" if self.entry else "not imported"
         why = f": {self.why}" if self.why else ""
         if self.other_key:
-            asked = f"unless you set 'key_type: {self.other_key}'"
-            why += f"; the next one will have another key, {DEFAULT_KEY_TYPE}, {asked}"
+            asked = f"unless you set 'key_type: {self.other_key}' on the certificate in the configuration"
+            why += f"; the next certificate will get a new {DEFAULT_KEY_TYPE} key, {asked}"
         return f"{self.identity} {result} from {self.source}{why}"
 
 
@@ -231,9 +235,14 @@ def adopt(
         try:
             there = taken.get(identity)
             if there and there.fingerprint != fingerprint(found.certificate + found.chain * wanted.bundle):
-                raise InstallRefused("the server has another one")
+                raise InstallRefused(
+                    "the server already has a different certificate with this name, which the agent uses"
+                )
             if issuers and not there and wanted.issuer not in issuers:
-                raise InstallRefused(f"the server has no issuer '{wanted.issuer}' for it, only {listed(issuers)}")
+                raise InstallRefused(
+                    f"the server has no issuer '{wanted.issuer}' for this token: set 'issuer' to one of "
+                    f"{listed(issuers)}"
+                )
             entry = _take(config.common, wanted, found, now)
             adopted.append(replace(one, entry=attrs.evolve(entry, imported=None) if there else entry))
         except (InstallRefused, InvalidRequest) as error:
@@ -278,12 +287,18 @@ def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertific
     window = parse_window(wanted.renewal_days or common.cert_days_renewal)
     order_from = draw(found.not_before, found.not_after, window, wanted.identity).at
     if order_from <= now:
-        raise InstallRefused(f"it has been due for renewal since {order_from:%Y-%m-%d}, so a new one will be ordered")
+        raise InstallRefused(
+            f"the certificate has been due for renewal since {order_from:%Y-%m-%d}, so the next run orders a new "
+            "certificate"
+        )
     versions = CertificateFiles(common=common, identity=wanted.identity, wanted=wanted)
     certificate = found.certificate + found.chain if wanted.bundle else found.certificate
     installed = versions.installed().certificate
     if installed and not installed.startswith(found.certificate):
-        raise InstallRefused(f"another is installed; to replace it, rm {quote(str(versions.paths.certificate))}")
+        raise InstallRefused(
+            "a different certificate is already installed. To replace it, run 'rm "
+            f"{quote(str(versions.paths.certificate))}' and repeat the import"
+        )
     parts = Parts(certificate=certificate, chain=found.chain, key=found.key)
     files = versions.install(parts, now, bundle=wanted.bundle)
     imported = Imported(
@@ -310,14 +325,19 @@ async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
     certificates.
     """
     if runner.flags.pull_only:
-        return INVALID, "with -client.pull-only, nobody would renew what is imported: request it on the server instead"
+        return INVALID, (
+            "-import can't be used with -client.pull-only, because a pull-only agent would never renew the imported "
+            "certificates. Request the certificates on the server instead"
+        )
     password = runner.flags.read_password()
     async with runner.view() as view:
         server = view.situation.server
         if isinstance(server, Unknown):
-            return UNREACHABLE, f"nothing was imported, the server's certificates could not be fetched: {server.why}"
+            return UNREACHABLE, (
+                f"nothing was imported, because the server's certificates could not be fetched: {server.why}"
+            )
         finding = await trio.to_thread.run_sync(find, folder, password)
-        lines = [f"can't be read: {trouble}" for trouble in finding.troubles]
+        lines = [f"skipped, can't be read: {trouble}" for trouble in finding.troubles]
         issuers = await view.tools.manager.issuers()
         work = partial(adopt, view.tools.config, finding, runner.clock.now(), taken=server, issuers=issuers)
         for one in await trio.to_thread.run_sync(work):
@@ -326,8 +346,12 @@ async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
             lines.append(str(one))
         further = suggestion(view.tools.config, finding)
         if further:
-            which = f"your issuer ({listed(issuers) or 'as the server names it'})"
-            lines += [f"add these to 'certificate', indented alike, with {which}, and run -import again:", further]
+            choices = listed(issuers) or "see the server's Issuers page"
+            lines += [
+                f"These certificates are not configured yet. Add the entries below to the 'certificate' list in "
+                f"{runner.flags.config_path}, replace {_ISSUER} with an issuer ({choices}), and run -import again:",
+                further,
+            ]
         elif not finding.found:
             lines.append(f"no certificate with its private key was found in {folder}")
         if finding.needs_password and not password:

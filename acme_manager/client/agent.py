@@ -69,7 +69,7 @@ async def run_once(runner: Runner) -> int:
     for problem in outcome.problems:
         _log.error("run incomplete", err=problem, told="undone")
     for unseen in outcome.unseen:
-        _log.warning("not seen", what=unseen, told="unseen")
+        _log.warning("delivery to a destination is not verified", what=unseen, told="unseen")
     return outcome.code
 
 
@@ -111,8 +111,10 @@ class Agent:
             _collect_orphans()
             if self.stopping.is_set():
                 return
-            awaited = (f"{one.step.identity}: the CA is still working on it" for one in outcome.done if one.under_way)
-            left = "; ".join((*outcome.problems, *outcome.unseen, *awaited)) or "everything is in order"
+            awaited = (
+                f"{one.step.identity}: the CA is still issuing the certificate" for one in outcome.done if one.under_way
+            )
+            left = "; ".join((*outcome.problems, *outcome.unseen, *awaited)) or "no problems"
             self.systemd.running(f"last run: {left}")
             with trio.move_on_after(self.pause(failures)):
                 await self.bell.wait()
@@ -242,7 +244,11 @@ async def follow(ask: Ask, last_list: LastList, wake: Callable[[], None], interv
             failures += 1
             without_events = isinstance(error, ManagerRefused) and error.status == httpx.codes.NOT_FOUND
             pause = intervals.missing if without_events else intervals.pause(failures)
-            _log.debug("no events from the server, relying on the interval", err=str(error), retry_in=round(pause, 1))
+            _log.debug(
+                "can't subscribe to the server's change events, polling at the regular interval instead",
+                err=str(error),
+                retry_in=round(pause, 1),
+            )
             await trio.sleep(pause)
             continue
         failures = 0

@@ -86,13 +86,13 @@ class StepRunner:
         """Carry out one step."""
         if self.rests(step):
             last = self.failed[step.identity]
-            again = f"tried again in {span(last.next_try - self.tools.now)}, or after"
+            again = f"the order is retried in {span(last.next_try - self.tools.now)}. To retry now, run:"
             return StepResult(step=step, problem=f"{last.problem}; {again} systemctl reload acme-manager-client")
         what = {"step": str(step.action), "certificate": step.identity}
         try:
             await self._with_key_retry(step)
         except OrderUnderWay as error:
-            _log.info("step under way", **what, reason=str(error))
+            _log.info("certificate is not ready yet, a later run fetches it", **what, reason=str(error))
             self.tools.metrics.steps.labels(step.action, "under way").inc()
             return StepResult(step=step, under_way=True)
         except Exception as error:  # noqa: BLE001 an unexpected error must not stop the other steps
@@ -118,7 +118,10 @@ class StepRunner:
             await self._actions[step.action](step)
         except KeyRefused as refusal:
             if self.tools.config.common.certificate_keyfile_no_generate:
-                advice = "certificate_keyfile_no_generate is set: replace the key file, then reload the agent"
+                advice = (
+                    "the agent can't generate a new key, because certificate_keyfile_no_generate is set: replace the "
+                    "key file, then reload the agent"
+                )
                 refusal.args = (f"{refusal}; {advice}",)
                 raise
             _log.info("key refused, generating a new key", certificate=step.identity, reason=str(refusal))
@@ -222,7 +225,10 @@ class StepRunner:
             await self._arrived(step, stored, key)
             return
         if self.pull or step.wanted is None:
-            raise StepFailed("its key is not here. If it isn't for this host, use a token that doesn't reach it")
+            raise StepFailed(
+                "the certificate's private key is neither on this host nor in the backup. Copy the key file here, or, "
+                "if this host doesn't need the certificate, use a token that has no access to it"
+            )
         if step.action is StepKind.RESTORE:
             _log.info("key not found in the backup, requesting a new certificate", certificate=step.identity)
             await self._remake(replace(step, new_key=True))
@@ -240,15 +246,21 @@ class StepRunner:
             key_holders = [host for host, installed in others.items() if installed == present.fingerprint]
             hosts = " or ".join(sorted(key_holders or others))
             raise StepFailed(
-                f"{wrong}, as {hosts} requests it, too. Copy the key file from there, give the certificate a 'name' of "
-                "its own here, or set certificate_backup on both hosts, which needs storage.vault"
+                f"{wrong}, because {hosts} requests the same certificate. Copy the key file from that host, give the "
+                "certificate a different 'name' on this host, or set certificate_backup (needs storage.vault) on "
+                "both hosts"
             )
         installed = describe((await self._installed(step)).certificate)
         due = installed.not_before + (installed.not_after - installed.not_before) / 2
         if self.tools.clock.now() < due and not self.tools.forced:
-            when = f"on {due:%Y-%m-%d}, or after systemctl reload acme-manager-client"
-            raise StepFailed(f"{wrong}, which may be from a backup. Another one is ordered for it {when}")
-        await self._remake(replace(step, spared="another host with the same name may have it"))
+            when = f"on {due:%Y-%m-%d}. To order now, run: systemctl reload acme-manager-client"
+            raise StepFailed(
+                f"{wrong}, possibly because this host was restored from a backup. A new certificate for this key will "
+                f"be ordered {when}"
+            )
+        await self._remake(
+            replace(step, spared="another host with the same host name may still use the old certificate")
+        )
 
     async def _is_older(self, step: PlannedStep, stored: StoredCertificate) -> bool:
         """Return whether this host has a newer version than the server, with its key."""
@@ -263,10 +275,13 @@ class StepRunner:
         """Have the server replace its version by one for the key of this host, which keeps its own until then."""
         if self.pull or step.wanted is None:
             raise StepFailed(
-                "the server has an older version than this host, as after a restore, and it may have been revoked. This"
-                " host keeps its own: renew the certificate on the server"
+                "the server has an older version of the certificate than this host, for example after a restore, and "
+                "that version may have been revoked. This host keeps the installed version. To fix this, renew the "
+                "certificate on the server"
             )
-        _log.info("the server has an older version, requesting a new one", certificate=step.identity)
+        _log.info(
+            "the server has an older version than this host, requesting a new certificate", certificate=step.identity
+        )
         key = await self._key(replace(step, new_key=False))
         if not stored.certificate.csr or asked_with(key, stored.certificate.csr):
             renewed = await self.tools.manager.renew(stored.certificate)
@@ -283,7 +298,10 @@ class StepRunner:
         if now < begins <= now + timedelta(seconds=_CA_AHEAD):
             installed = (await self._installed(step)).certificate
             if installed and describe(installed).not_after > begins:
-                raise OrderUnderWay(f"the new certificate is valid in {span((begins - now).total_seconds())}")
+                raise OrderUnderWay(
+                    f"the new certificate only becomes valid in {span((begins - now).total_seconds())}, so the current "
+                    "certificate stays installed for now"
+                )
 
     async def _repair(self, step: PlannedStep) -> None:
         parts = await self._installed(step)
@@ -339,7 +357,9 @@ class StepRunner:
         try:
             await self.backup.save(stored, key)
         except AcmeManagerError as error:
-            _log.error("not backed up", certificate=step.identity, err=str(error), told="undone")
+            _log.error(
+                "backup to Vault failed, the next run retries", certificate=step.identity, err=str(error), told="undone"
+            )
             self.troubles.append(f"{step.identity} could not be backed up: {error}")
             return False
         return True
@@ -418,7 +438,10 @@ class StepRunner:
             if key:
                 return key
             if common.certificate_keyfile_no_generate:
-                raise StepFailed("there is no key file, and certificate_keyfile_no_generate is set")
+                raise StepFailed(
+                    "there is no key file, and certificate_keyfile_no_generate is set: put the private key into "
+                    "certificate_dir, or remove that setting"
+                )
         kind = wanted.key_type or DEFAULT_KEY_TYPE
         used = step.present.csr if step.new_key and step.present is not None else ""
         keep = partial(self.tools.files(step.identity).new_key, used=step.refused_csr or used)

@@ -31,7 +31,8 @@ _log = structlog.get_logger(__name__)
 CHANGED = "ACME_MANAGER_CHANGED"  # has the identities of changed certificates for a command, one per line
 
 FOR_A_SHELL = (
-    "which only a shell understands: set 'cmd_shell: true' in 'common', or single-quote that word for the program"
+    "which only a shell understands: set 'cmd_shell: true' in 'common', or put the word in single quotes to pass it "
+    "literally"
 )
 
 _QUOTES = r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\""""
@@ -137,7 +138,7 @@ async def run_command(command: Command, changed: Sequence[str], environ: Mapping
     together with everything it has started.
     """
     if await trio.to_thread.run_sync(command.is_for_a_shell):
-        return f"'{command.program}' was not run: it has {command.shell_syntax}, {FOR_A_SHELL}"
+        return f"'{command.program}' was not run: the command contains {command.shell_syntax}, {FOR_A_SHELL}"
     env = {name: value for name, value in environ.items() if name not in _OURS}
     env |= {CHANGED: "\n".join(changed), "PATH": search_path(environ)}
     with _unnamed_file() as output:  # not a pipe: a process that the command leaves running would keep it open
@@ -162,7 +163,7 @@ async def run_command(command: Command, changed: Sequence[str], environ: Mapping
                 with trio.move_on_after(_GRACE + _LAST, shield=True):
                     await _end(process)
         if code is None:
-            return f"'{command.label}' was terminated after {command.timeout:g} s{_said(output)}"
+            return f"'{command.label}' timed out and was terminated after {command.timeout:g} s{_said(output)}"
         if code:
             withheld = await trio.to_thread.run_sync(_withheld)
             return f"'{command.label}' exited with code {code}{_said(output)}{withheld}"
@@ -239,8 +240,8 @@ def _withheld() -> str:
     capabilities = re.search(r"(?m)^CapBnd:\s*(\w+)$", status)
     if capabilities is None:
         return ""
-    missing = [] if int(capabilities[1], 16) & _CHANGE_USER == _CHANGE_USER else ["change its user"]
+    missing = [] if int(capabilities[1], 16) & _CHANGE_USER == _CHANGE_USER else ["switch users"]
     if not os.access("/etc", os.W_OK):
         missing.append("write to /etc")
-    why = f"unlike in a shell, it can't {' or '.join(missing)}: the agent's unit or container forbids that"
+    why = f"the agent's systemd unit or container doesn't allow commands to {' or '.join(missing)}"
     return f" ({why})" if missing else ""

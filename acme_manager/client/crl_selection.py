@@ -66,7 +66,10 @@ class CrlSelector:
                 _, bundle = await self.manager.trust(self.issuer)
                 offered = await _parse_offered(bundle)
         except ValueError as error:
-            problem = f"the server sent no usable CRL ({error}), so none was installed. Check the page Issuers"
+            problem = (
+                f"the server sent no usable CRL ({error}), so no CRL was installed. Check the issuer on the Issuers "
+                "page of the web UI"
+            )
             return CrlSelection(problems=[problem])
         await self._wait_until_valid(offered)
         return await trio.to_thread.run_sync(self._choose, offered)
@@ -101,7 +104,7 @@ class CrlSelector:
         if offered.number is None or installed.number is None or offered.number > installed.number:
             self._droppable[offered.signer] = dropped
         else:
-            self._restore_errors[offered.signer] = "it is too old for that. Upgrade the server"
+            self._restore_errors[offered.signer] = "the server's version can't restore revocations. Upgrade the server"
 
     async def _wait_until_valid(self, offered: Sequence[Crl]) -> None:
         seconds = (max(crl.this_update for crl in offered) - self.clock.now()).total_seconds()
@@ -157,10 +160,11 @@ class CrlSelector:
         if not missing:
             return ""
         serials = ", ".join(f"{serial:x}" for serial in sorted(missing)[:_MAX_SERIALS_IN_MESSAGE])
-        reason = self._restore_errors.get(offered.signer, "the next run asks it again")
+        reason = self._restore_errors.get(offered.signer, "the agent asks the server again at the next run")
         return (
-            f"the new CRL of '{offered.signer.name}' was not installed: it lacks {len(missing):,} of the installed "
-            f"revocations (for example {serials}). The server has not revoked them again: {reason}"
+            f"the new CRL of '{offered.signer.name}' was not installed: it lacks {len(missing):,} of the revocations "
+            f"in the installed CRL (for example serial {serials}). The server has not restored these revocations: "
+            f"{reason}"
         )
 
     def _dropped_serials(self, offered: Crl) -> set[int]:

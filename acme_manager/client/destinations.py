@@ -92,7 +92,7 @@ class DestinationProgram:
         except ProgramFailed as error:
             if device is None or not (device.hook and device.limits):
                 raise
-            raise ProgramFailed(f"{error} ({device.name}: {device.limits})", error.cause) from None
+            raise ProgramFailed(f"{error} (limitation of {device.name}: {device.limits})", error.cause) from None
 
     async def run(self, action: str, **facts: object) -> Mapping[str, Any]:
         """Have the program do something, and return its answer. Raises ProgramFailed."""
@@ -101,7 +101,9 @@ class DestinationProgram:
             plugin = await self._plugin()
             answer = await self.runner.run(plugin, action, [action], document, interpreter=self._interpreter)
         if answer.returncode:
-            why = answer.said.get("error") or f"its program had exit code {answer.returncode}; {AGENTS_LOG}"
+            why = answer.said.get("error") or (
+                f"the destination's program exited with code {answer.returncode}; {AGENTS_LOG}"
+            )
             cause = str(answer.said.get("cause"))
             raise ProgramFailed(str(why), FailureCause(cause) if cause in set(FailureCause) else FailureCause.UNKNOWN)
         return answer.said
@@ -145,7 +147,7 @@ async def unseen(destinations: Mapping[str, Destination]) -> tuple[Complaint, ..
     """For `-config-check`: return the destinations of which nobody could see whether they have got a certificate."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     blind = [not one.check and not await DestinationProgram(one, runner).can("verify") for one in destinations.values()]
-    why = "has no 'check', so nobody will see whether a certificate has arrived"
+    why = "has no 'check', so deliveries to this destination can't be verified: add 'check: host:port'"
     return tuple(Complaint(f"destinations[{index}]", why) for index, one in enumerate(blind) if one)
 
 
@@ -165,7 +167,9 @@ async def request_of(program: DestinationProgram, wanted: WantedCertificate) -> 
     try:
         parse_csr(csr)
     except InvalidRequest as error:
-        raise ProgramFailed(f"{program.destination.name} has not made a certificate request: {error}") from None
+        raise ProgramFailed(
+            f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}"
+        ) from None
     return csr
 
 
@@ -260,16 +264,16 @@ class Distribution:
     async def _preview(self, wanted: WantedCertificate, parts: Parts, destination: Destination) -> Seen:
         program, known = DestinationProgram(destination, self.runner), Handover()
         shown = await _look(self.tools, program, wanted, parts)
-        plan = "its program can't test the log-in"
+        plan = "the destination's program doesn't support dry runs, so the login was not tested"
         try:
             self._require_fit(wanted, parts, program)
             if "preview" in await program.actions():
                 said = await program.run("preview", **facts(wanted, parts))
-                plan = f"the log-in works; a delivery {said.get('would', 'would replace the certificate')}"
+                plan = f"the login works; a delivery {said.get('would', 'would replace the certificate')}"
         except ProgramFailed as error:
             known, shown = known.failed(str(error), error.cause, self.tools.now), None
         if shown is not None:
-            plan += "; it has this certificate already" if shown.ok else f"; {shown.why}"
+            plan += "; the destination already has this certificate" if shown.ok else f"; {shown.why}"
         return Seen(wanted=wanted, destination=destination, handover=known, shown=None, at=self.tools.now, plan=plan)
 
     async def _spread(self, wanted: WantedCertificate) -> Sequence[Seen]:
@@ -306,7 +310,11 @@ class Distribution:
             else self._rival(wanted, known, destination.name, shown)
         )
         if rival:
-            known = attrs.evolve(known, why=f"it has {rival} instead, which is for it, too: give it only one of them")
+            known = attrs.evolve(
+                known,
+                why=f"the destination serves {rival} instead, which is also delivered there: list the "
+                "destination on only one of the two certificates",
+            )
         if not (done or held or late or rival or (rests and known.waits(now, answers=answers))):
             known = known.begun(now)
             await self._note(key, known)
@@ -328,7 +336,12 @@ class Distribution:
                     known = await self._begin_anew(wanted, program, known)
             known = _after_look(known, shown, self.tools.now, other=shown is not None and bool(shown.serial))
             log = _log.info if known.stage is Stage.SERVED else _log.warning
-            log("delivery", destination=destination.name, certificate=wanted.identity, result=known.in_words)
+            log(
+                "delivery to a destination finished",
+                destination=destination.name,
+                certificate=wanted.identity,
+                result=known.in_words,
+            )
         await self._note(key, known)
         return Seen(wanted=wanted, destination=destination, handover=known, shown=shown, at=self.tools.now, rival=rival)
 
@@ -349,7 +362,10 @@ class Distribution:
             with suppress(OrderUnderWay):
                 await self.tools.manager.update(as_requested(wanted, self.tools.config.common, csr))
         except AcmeManagerError as error:
-            self.troubles.append(f"{wanted.identity}: {program.destination.name} needs another key: {error}")
+            self.troubles.append(
+                f"{wanted.identity}: {program.destination.name} rejected the certificate, and ordering a certificate "
+                f"for a new device key failed: {error}"
+            )
             return known
         return attrs.evolve(known, next_try=self.tools.now + PAUSES.most)
 
@@ -464,7 +480,10 @@ def result_of(round_: Sequence[Seen], troubles: Iterable[str]) -> Round:
             )
     waiting = [one.destination.name for one in round_ if not (one.wrong or one.handover.done)]
     if waiting:
-        found.append(f"not delivered to {listed(waiting)} before that is mended")
+        found.append(
+            f"delivery to {listed(waiting)} is postponed until the certificate has been delivered to the earlier "
+            "entries of its 'destinations'"
+        )
     unseen = [f"{one.wanted.identity} at {one.destination.name}: {one.unseen}" for one in round_ if one.unseen]
     return Round((*found, *troubles), tuple(unseen))
 
@@ -480,7 +499,10 @@ def reports_of(round_: Iterable[Seen], server: Mapping[str, Certificate], *, red
             shown = shown or ProbeResult(ok=False)
             why = one.wrong or shown.why
             if one.handover.stage is Stage.DUE and not shown.ok:
-                why = "it waits until a destination before it has its certificate"
+                why = (
+                    "delivery is postponed until the certificate has been delivered to the destinations listed before "
+                    "this destination"
+                )
             served = served_as(shown, why, one.at)
         found.setdefault(one.destination.name, []).append(
             told.Installed(
@@ -529,7 +551,12 @@ class Rounds:
             self.nursery.start_soon(self._make, round_, tell)
             with heard, trio.move_on_after(_PATIENCE):
                 return await heard.receive()
-        return Round(("deliveries are still under way: a destination takes long",))
+        return Round(
+            (
+                "deliveries continue in the background because a destination is slow; the result will be in the "
+                "agent's log",
+            )
+        )
 
     async def _make(self, round_: Callable[[], Awaitable[Round]], tell: trio.MemorySendChannel[Round]) -> None:
         async with self._turn:

@@ -78,9 +78,9 @@ class CommandHooks:
     async def settle(self, shown: Mapping[str, str], others: Collection[str]) -> dict[str, str]:
         """Note what services show, as `looked` takes it; return why and when commands will run again."""
         await self._note(looked(self.tools.state_file.notes.deliveries, shown, others))
-        ours = "; see its log, and whether its settings name the new file"
+        ours = "; check the service's log, and that its configuration uses the new file"
         return {
-            identity: f"{one.why}{ours if identity in others else ''}; its command runs again after "
+            identity: f"{one.why}{ours if identity in others else ''}; post_cmd_run is retried after "
             f"{datetime.fromtimestamp(one.next_try, UTC):%H:%M} UTC"
             for identity, one in self.tools.state_file.notes.deliveries.items()
             if not one.served
@@ -98,7 +98,10 @@ class CommandHooks:
         after = {identity: one.without(delivered[identity], self.tools.now) for identity, one in before.items()}
         if failed:
             what = failed[0].partition(": ")[0]  # its output may have secrets, and this goes to the server
-            why = f"services may still have an earlier version, as {what}: the agent's log says more"
+            why = (
+                f"services may still use an earlier version of the certificate, because {what}: see the agent's log "
+                "for the command's output"
+            )
             after = {identity: attrs.evolve(one, why=why) for identity, one in before.items()}
         await self._note(after)
         return failed
@@ -150,7 +153,7 @@ async def why_unfit(previous: str, entry: KnownCertificate, tools: Tools) -> str
     except ValueError:
         return "can't be read"
     if (ends - max(filter(None, (tools.clock.now(), tools.manager.date)))).total_seconds() <= GIVEN_UP_FOR:
-        return "has expired, or will before the new one is tried again"
+        return "has expired, or will expire before the new version is retried"
     revoked = None
     with suppress(ManagerUnavailable):
         revoked = await tools.manager.has_revoked(entry, fingerprint(previous))
@@ -171,7 +174,7 @@ async def go_back(identity: str, tools: Tools) -> Parts | None:
         previous = await trio.to_thread.run_sync(files.previous)
         differs = previous and fingerprint(previous) != fingerprint(present.certificate)
         if differs and (why := await why_unfit(previous, entry, tools)):
-            _log.warning(f"not rolled back, as the previous version {why}", certificate=identity)
+            _log.warning(f"not rolled back, because the previous version {why}", certificate=identity)
             return None
         return present if await trio.to_thread.run_sync(roll_back, files.paths) else None
     except InstallRefused as error:
@@ -184,7 +187,11 @@ async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
     try:
         await trio.to_thread.run_sync(partial(tools.files(identity).install, newer, tools.clock.now(), bundle=False))
     except InstallRefused as error:
-        _log.error("the newer version could not be installed again", certificate=identity, err=str(error))
+        _log.error(
+            "the newer version could not be reinstalled after a rollback, the next run fetches it again",
+            certificate=identity,
+            err=str(error),
+        )
 
 
 async def give_up(identity: str, newer: Parts, tools: Tools) -> None:

@@ -67,7 +67,9 @@ class _Opened(Generic[T]):
         except Exception as error:
             if not begun:
                 raise
-            _log.error("a connection has failed", exc_info=error)
+            _log.error(
+                "the connection to the server or to Vault failed, the agent reconnects when needed", exc_info=error
+            )
         finally:
             self.ended = True
 

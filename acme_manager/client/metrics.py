@@ -80,13 +80,30 @@ class ClientMetrics:
 
         self.created = counter("local_certificate_created_total", "Certificates that the agent requested for this host")
         self.deleted = counter("local_certificate_deleted_total", "Certificates that the agent deleted")
-        self.operations = counter("local_certificate_operations_total", "Created and deleted", "issuer", "operation")
-        self.commands_ok = counter("local_cmd_run_success_total", "Commands that succeeded")
-        self.commands_failed = counter("local_cmd_run_failed_total", "Commands that failed or timed out")
-        self.commands = counter("local_cmd_run_total", "Commands run, by program", "command", "status")
-        self.rollbacks = counter("local_certificate_rollbacks_total", "Rollbacks after a failed command")
-        self.installed = counter("local_certificate_installed_total", "Certificate versions installed")
-        self.steps = counter("local_steps_total", "Steps of runs, by action", "action", "status")
+        self.operations = counter(
+            "Certificates that the agent created or deleted on the server, by issuer",
+            "Created and deleted",
+            "issuer",
+            "operation",
+        )
+        self.commands_ok = counter("local_cmd_run_success_total", "Runs of pre_cmd_run and post_cmd_run that succeeded")
+        self.commands_failed = counter(
+            "local_cmd_run_failed_total", "Runs of pre_cmd_run and post_cmd_run that failed or timed out"
+        )
+        self.commands = counter(
+            "local_cmd_run_total", "Runs of pre_cmd_run and post_cmd_run, by program and result", "command", "status"
+        )
+        self.rollbacks = counter(
+            "local_certificate_rollbacks_total",
+            "Rollbacks to a certificate's previous version after post_cmd_run failed",
+        )
+        self.installed = counter("local_certificate_installed_total", "Certificate versions installed on this host")
+        self.steps = counter(
+            "local_steps_total",
+            "Actions that the agent performed on certificates (create, fetch, delete and others), by result",
+            "action",
+            "status",
+        )
         self.optional_failures = counter(
             "client_optional_failures_total",
             "Errors and timeouts in discovery, verification and reporting, which never fail a run",
@@ -94,27 +111,39 @@ class ClientMetrics:
             "reason",
         )
         self.config_error = gauge("certificate_config_error", "1 while the configuration file can't be used")
-        self.config_objections = gauge("client_config_objections", "Configured values that -config-check refuses")
-        self.role = gauge("client_role", "1 in full mode, 2 in pull mode")
-        self.server_unknown = gauge("client_server_unreachable", "1 while no server returns the list of certificates")
-        self.clock_ahead = gauge(
-            "client_clock_ahead_seconds", "Seconds by which this host's clock is ahead of the server's, or behind"
+        self.config_objections = gauge(
+            "client_config_objections", "Number of settings in the agent's configuration that -config-check rejects"
         )
-        self.http_requests = gauge("http_requests_in_flight", "Requests for these metrics being served")
+        self.role = gauge(
+            "client_role", "Mode of the agent: 1 in full mode (it requests certificates), 2 in pull-only mode"
+        )
+        self.server_unknown = gauge(
+            "client_server_unreachable", "1 while the agent can't fetch the list of certificates from any server"
+        )
+        self.clock_ahead = gauge(
+            "client_clock_ahead_seconds",
+            "Seconds by which this host's clock is ahead of the server's clock; negative if it is behind",
+        )
+        self.http_requests = gauge(
+            "http_requests_in_flight", "Requests to the agent's /metrics endpoint that are in progress"
+        )
         self.last_run = gauge("client_last_run_timestamp_seconds", "Unix time of the last run without problems")
         self.held_back = gauge(
             "client_deletions_held_back",
-            "Certificates that are not in the configuration, but kept for a reported reason",
+            "Certificates that were removed from the configuration, but whose deletion is held back; "
+            "`acme-manager-client status` shows why",
         )
         self.served = seen(
             "local_certificate_served",
-            "1 if the check finds the certificate served, 0 if not; missing if it can't see that",
-            "1 if the check can't see which certificate is served",
+            "1 if services were verified to serve the installed certificate, 0 if not; absent if verification was "
+            "not possible",
+            "1 if the agent could not verify which certificate is served",
         )
         self.destinations = seen(
             "destination_served",
-            "1 if a destination was seen to have the certificate, 0 if not; missing if nobody can look",
-            "1 if only the program of a destination says that it has the certificate",
+            "1 if the destination was verified to have the certificate, 0 if not; absent if verification was not "
+            "possible",
+            "1 if the certificate was delivered to the destination, but the delivery could not be verified",
             "destination",
         )
         self.programs = PluginMetrics(registry)
@@ -191,7 +220,12 @@ async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flig
             tls = _tls(flags)
             listeners = await open_listeners(host.strip("[]") or None, int(port))
         except (OSError, ValueError, ConfigInvalid) as error:
-            _log.error("metrics are not served", address=flags.listen_address, err=str(error))
+            _log.error(
+                "the metrics endpoint can't be started and is retried in a few minutes; certificates are installed as "
+                "usual",
+                address=flags.listen_address,
+                err=str(error),
+            )
             await trio.sleep(_AGAIN)
         else:
             server = _Server(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
@@ -269,8 +303,8 @@ class _Server:
         try:
             return 200, generate_latest(self.registry)
         except Exception as error:  # noqa: BLE001 certificates must be looked after, whatever is wrong with a metric
-            _log.error("metrics can't be shown", exc_info=error)
-            return 500, f"the metrics can't be shown; {AGENTS_LOG}\n".encode()
+            _log.error("generating the response for /metrics failed", exc_info=error)
+            return 500, f"the metrics can't be generated; {AGENTS_LOG}\n".encode()
 
 
 async def _request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request | None:

@@ -205,7 +205,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-_OTHER_VERSION = "the server has a different version"
+_OTHER_VERSION = "the server has a different version of the certificate"
 _ORDER = list(StepKind)
 GIVEN_UP_FOR = 86400.0  # seconds; the command may have failed for a reason that has nothing to do with the version
 
@@ -251,7 +251,7 @@ def _pulled(situation: Situation, server: Mapping[str, Certificate]) -> list[Pla
         if (present and present.acme_account) or (wanted and wanted.device_key):
             continue
         if present is None:
-            unseen = f"{_OUT_OF_SIGHT}, and nobody renews its files; {_remedy(one.identity)}"
+            unseen = f"{_OUT_OF_SIGHT}. The installed files are no longer renewed; {_remedy(one.identity)}"
             steps.append(one.blocked(unseen) if one.entry else one.keep(_NOT_SHOWN))
             continue
         step = _step_for_files(one, present, backup=True)
@@ -266,12 +266,15 @@ def _ignored_in_pull_mode(wanted: WantedCertificate, present: Certificate) -> st
     """Describe what an entry asks for that the server's certificate lacks; empty if there is no difference."""
     missing_names = sorted(names_of(wanted) - names_of(present))
     if missing_names:
-        why = "the configuration lists it, but with -client.pull-only, names are edited on the server"
-        return f"without {listed(missing_names)}: {why}"
+        why = "with -client.pull-only, domains must be added on the server, not in the agent's configuration"
+        return f"but the certificate lacks {listed(missing_names)}: {why}"
     different = [field for field in differences(CommonSection(), wanted, present) if getattr(wanted, field)]
     ignored = [field for field in different if field not in {"domain", "san"}]
     if ignored:
-        return f"but {listed(ignored)} in the configuration is ignored with -client.pull-only: edit it on the server"
+        return (
+            f"but {listed(ignored)} in the configuration is ignored with -client.pull-only: edit the certificate on "
+            "the server"
+        )
     return ""
 
 
@@ -280,7 +283,7 @@ def _also_backed_up(situation: Situation, step: PlannedStep) -> PlannedStep:
     entry, settled = situation.record.get(step.identity), step.action is StepKind.KEEP and not step.blocked
     if not (situation.backed_up and settled and step.wanted and step.present and entry and entry.unsaved):
         return step
-    return replace(step, action=StepKind.FETCH, reason="it has not been backed up yet")
+    return replace(step, action=StepKind.FETCH, reason="the certificate has not been backed up yet")
 
 
 def is_given_up(situation: Situation, step: PlannedStep) -> bool:
@@ -299,8 +302,8 @@ def _unless_given_up(situation: Situation, step: PlannedStep) -> PlannedStep:
     if why := situation.unfit.get(step.identity):
         return replace(step, reason=f"the installed version {why}")
     return step.blocked_by(
-        "the server's version was rolled back because a command failed with it. It is tried again after a day, or once "
-        "you reload the agent"
+        "the new version of the certificate was rolled back because post_cmd_run failed with it. The agent retries "
+        "after a day. To retry now, run: systemctl reload acme-manager-client"
     )
 
 
@@ -316,12 +319,12 @@ def _with_regard_to_others(situation: Situation, step: PlannedStep) -> PlannedSt
     if others is None or present is None or not may_harm_others(step):
         return step
     if isinstance(others, Unknown):
-        why = f"it is not known whether another host lists it: {others.why}; {_remedy(step.identity)}"
+        why = f"the agent could not check whether another host uses it: {others.why}; {_remedy(step.identity)}"
         return _held_back(step, why) if step.action is StepKind.DELETE else step
     other = next(iter(others), "")
     if step.wanted is None:
-        why = f"that of {other} lists it: {_remedy(step.identity, f'this host was {other}')}"
-        why = f"{why}; if not, have services here use other files, then delete {RECORD} in certificate_dir"
+        why = f"the host {other} still lists it: {_remedy(step.identity, f'this host was renamed from {other}')}"
+        why = f"{why}; otherwise, switch this host's services to other files, then delete {RECORD} in certificate_dir"
         return _held_back(replace(step, reason=_GONE), why) if other else step
     common, entry = situation.config.common, situation.record.get(step.identity)
     changed = [] if _is_leaked(present) else differences(common, step.wanted, present)
@@ -332,14 +335,18 @@ def _with_regard_to_others(situation: Situation, step: PlannedStep) -> PlannedSt
             if files.action is not StepKind.KEEP:
                 return files
         return subject.keep(
-            f"{other} lists it, too, and the server's has got another {listed(changed)}: list the same on both, with "
-            "certificate_backup and storage.vault, or give one, and so its files, a 'name' of its own",
+            f"the host {other} lists the same certificate, and {listed(changed)} on the server now differs from this "
+            "host's configuration. Use the same settings on both hosts, with certificate_backup and storage.vault, "
+            "or give the certificate a different 'name' on one host, which also renames its files",
             blocked=step.action is StepKind.REMAKE,
         )
     rival = next((host for host, seen in others.items() if seen == present.fingerprint), "")
     reason = step.reason
     if rival and step.new_key and not situation.config.common.certificate_backup:
-        reason += f"; {rival} has the old one, and can't use the new one without certificate_backup on both"
+        reason += (
+            f"; the host {rival} uses the old certificate, and can only get the new key if certificate_backup is set "
+            "on both hosts"
+        )
     return replace(step, reason=reason)
 
 
@@ -370,7 +377,9 @@ def _imported(situation: Situation, one: Subject) -> PlannedStep | None:
     if defect := _defect(one):
         return one.step(StepKind.REPAIR, defect)
     until, order = (datetime.fromtimestamp(at, UTC).date() for at in (imported.not_after, imported.order_from))
-    return one.keep(f"imported from {imported.source}, valid until {until}; a new one will be ordered on {order}")
+    return one.keep(
+        f"imported from {imported.source}, valid until {until}; a new certificate will be ordered on {order}"
+    )
 
 
 def _renewed(situation: Situation, one: Subject) -> PlannedStep | None:
@@ -390,7 +399,8 @@ def _step_for(situation: Situation, one: Subject) -> PlannedStep:
         return one.step(StepKind.REMAKE, "the server has an older version than the device", new_key=True)
     if not (common.certificate_deploy or common.certificate_backup or wanted.device_key):
         return one.blocked(
-            "its key would be lost: set certificate_deploy and certificate_dir, or certificate_backup (storage.vault)"
+            "the certificate is not requested, because its private key would be lost: set certificate_deploy and "
+            "certificate_dir, or certificate_backup and storage.vault"
         )
     if disk.unreadable:
         return one.blocked(f"the installed files can't be read: {disk.trouble}")
@@ -406,12 +416,12 @@ def _step_for(situation: Situation, one: Subject) -> PlannedStep:
     if edited := differences(common, wanted, present):
         return one.step(StepKind.CHANGE, f"{listed(edited)} changed")
     if wanted.device_key:
-        return one.keep("as configured on the server; its key is on the device")
+        return one.keep("up to date on the server; the private key is on the device")
     if common.certificate_deploy:
         return _step_for_files(one, present, backup=common.certificate_backup)
     if disk.awaited:
-        return one.step(StepKind.FETCH, "its key has not been backed up yet")
-    return one.keep("as configured on the server; installing files is disabled")
+        return one.step(StepKind.FETCH, "the private key has not been backed up yet")
+    return one.keep("up to date on the server; no files are installed, because certificate_deploy is false")
 
 
 def _careful(situation: Situation, step: PlannedStep) -> PlannedStep:
@@ -422,14 +432,26 @@ def _careful(situation: Situation, step: PlannedStep) -> PlannedStep:
     if step.action not in {StepKind.REMAKE, StepKind.RESTORE} or wanted is None or present is None:
         return step
     other, lost = situation.neighbour(step.identity), sorted(names_of(present) - names_of(wanted))
-    doubt = f"{other.path} lists it, too" if other and other.state is not NeighbourState.GONE else situation.unclear
+    doubt = (
+        (f"{other.path} lists the same certificate")
+        if other and other.state is not NeighbourState.GONE
+        else situation.unclear
+    )
     if doubt and (lost or common.revoke_on_update) and remade_for(common, wanted, present):
-        cost = f"{listed(lost)} would be lost" if lost else "the old certificate would be revoked"
-        return step.blocked_by(f"{step.reason}, and {cost}, but {doubt}")
+        cost = (
+            (f"{listed(lost)} would be removed from the certificate")
+            if lost
+            else "the old certificate would be revoked"
+        )
+        return step.blocked_by(f"{step.reason}, but the certificate is not reissued, because {cost} and {doubt}")
     entry, disk = situation.record.get(step.identity), situation.disk.get(step.identity, NOTHING)
     spared = doubt if common.revoke_on_update else ""
     if common.certificate_deploy and not (disk.fingerprint or (entry and entry.fingerprint)):
-        spared = "certificate_dir has no trace of it: unless it is new here, that must outlast restarts, and be in use"
+        spared = (
+            "certificate_dir has no earlier version of the certificate, which may still be in use. Unless the "
+            "certificate is new on this host, check that certificate_dir is the right directory and persists across "
+            "restarts"
+        )
     final = step.action is StepKind.REMAKE and bool(lost or (common.revoke_on_update and not spared))
     return replace(step, spared=spared, final=final)
 
@@ -437,9 +459,14 @@ def _careful(situation: Situation, step: PlannedStep) -> PlannedStep:
 def _creation(common: CommonSection, wanted: WantedCertificate, one: Subject) -> PlannedStep:
     there, kept = one.disk.key is FileState.PRESENT, common.certificate_keyfile_no_generate
     if kept and not there and not wanted.device_key:
-        return one.blocked("there is no key file, and certificate_keyfile_no_generate is set")
+        return one.blocked(
+            "there is no key file, and certificate_keyfile_no_generate is set: put the private key into "
+            "certificate_dir, or remove that setting"
+        )
     other = one.disk.key_type != key_type_of(wanted) or wanted.key_renewal is KeyRenewal.RENEW
-    return one.step(StepKind.CREATE, "the server does not have it", new_key=not there or (other and not kept))
+    return one.step(
+        StepKind.CREATE, "the certificate does not exist on the server yet", new_key=not there or (other and not kept)
+    )
 
 
 def _step_for_files(one: Subject, present: Certificate, *, backup: bool) -> PlannedStep:
@@ -456,27 +483,30 @@ def _step_for_files(one: Subject, present: Certificate, *, backup: bool) -> Plan
         usable = disk.key is FileState.PRESENT and one.wanted is not None and disk.key_type == key_type_of(one.wanted)
         return one.step(StepKind.REMAKE, f"the key {wrong}, and there is no backup", new_key=not usable)
     if missing or outdated:
-        return one.step(StepKind.FETCH, "the certificate is missing" if missing else _OTHER_VERSION)
+        return one.step(StepKind.FETCH, "the certificate file is missing" if missing else _OTHER_VERSION)
     if disk.chain is FileState.MISSING and not present.bundle:
-        return one.step(StepKind.FETCH, "the chain is missing")
+        return one.step(StepKind.FETCH, "the chain file is missing")
     defect = _defect(one)
-    return one.step(StepKind.REPAIR, defect) if defect else one.keep("as on the server")
+    return one.step(StepKind.REPAIR, defect) if defect else one.keep("up to date")
 
 
 def _defect(one: Subject) -> str:
     """Return what is wrong with the files of the right certificate; empty if nothing is."""
     lacking = [kind for kind in (one.wanted.formats if one.wanted else ()) if kind not in one.disk.formats]
-    return f"{listed(lacking)} must be created" if lacking else one.disk.untidy
+    return f"files in these formats must be created: {listed(lacking)}" if lacking else one.disk.untidy
 
 
 # From here on: what the configuration does not list. It is deleted only if it was removed from a configuration that is
 # complete as far as anybody can tell. If it may have vanished by mistake, it is kept until a person decides.
 
-_GONE = "it is no longer in the configuration"
-_OUT_OF_SIGHT = "the server no longer shows it to this agent: it was deleted, or the token does not reach it any more"
+_GONE = "the certificate is no longer in the configuration"
+_OUT_OF_SIGHT = (
+    "the server no longer lists the certificate for this agent: it was deleted, or the token lost access to it"
+)
 _NOT_SHOWN = (
-    "the server does not show it, and this pull-only agent requests no certificates: request it on the server, and run "
-    "its install command here. `acme-manager-client list` shows what this host may fetch"
+    "the certificate is not on the server, or this token has no access to it, and a pull-only agent requests no "
+    "certificates. Request the certificate on the server, and run its install command on this host. "
+    "`acme-manager-client list` shows the certificates that this host may fetch"
 )
 _LONGEST_WRONG = 30 * 86400.0  # seconds; `delay_before_delete` may have been longer before
 
@@ -487,7 +517,9 @@ def _unlisted(situation: Situation, server: Mapping[str, Certificate]) -> list[P
     theirs = {identity for neighbour in moved for identity in neighbour.listed}
     ours = {identity: one for identity, one in situation.record.items() if one.ours and identity not in theirs}
     steps = [
-        situation.subject(one).keep("it is not in the configuration, but it was not created by this agent")
+        situation.subject(one).keep(
+            "the certificate is not in the configuration, but is kept because this agent did not create it"
+        )
         for one in server
         if one not in wanted and one not in ours
     ]
@@ -498,12 +530,16 @@ def _unlisted(situation: Situation, server: Mapping[str, Certificate]) -> list[P
 def _unused(situation: Situation, server: Mapping[str, Certificate], steps: Sequence[PlannedStep]) -> list[PlannedStep]:
     """Return removals of files that we wrote for certificates neither on the server nor in the configuration."""
     planned, found = {*situation.config.wanted, *server, *(step.identity for step in steps)}, list[PlannedStep]()
-    nothing = "the server lists no certificates at all: it may be another one, or the token"
+    nothing = "the server lists no certificates at all, so the agent may be using the wrong server or token"
     for one in [situation.subject(identity) for identity in situation.record if identity not in planned]:
         if doubt := _doubt(situation, one.identity) or ("" if server else f"{nothing}; {_remedy(one.identity)}"):
             found.append(_held(situation, one, doubt))
         else:
-            found.append(one.step(StepKind.REMOVE, "it is neither on the server nor in the configuration", final=True))
+            found.append(
+                one.step(
+                    StepKind.REMOVE, "the certificate is neither on the server nor in the configuration", final=True
+                )
+            )
     return _within_limit(situation, found)
 
 
@@ -517,35 +553,48 @@ def _deletion(situation: Situation, one: Subject, entry: KnownCertificate) -> Pl
     if doubt := _doubt(situation, one.identity) or _vanished(situation, one.identity, instead):
         return replace(_held(situation, one, doubt), replaced_by=instead)
     if one.present is None:
-        return one.step(StepKind.REMOVE, f"{_GONE}, and the server does not have it either", final=True)
+        return one.step(StepKind.REMOVE, f"{_GONE}, and not on the server either", final=True)
     at = max(situation.clocks) + situation.config.common.delay_before_delete
     if 0 < entry.delete_from <= at + _LONGEST_WRONG:  # a later date was recorded while a clock was ahead
         at = entry.delete_from
     if min(situation.clocks) >= at:  # by both clocks, this host's and the server's
         return one.step(StepKind.DELETE, _GONE, final=True)
-    return one.step(StepKind.SCHEDULE, f"{_GONE} (delay_before_delete)", at=at)
+    return one.step(StepKind.SCHEDULE, f"{_GONE}, and is deleted after delay_before_delete", at=at)
 
 
 def _doubt(situation: Situation, identity: str) -> str:
     """Return why our configuration may not decide about a certificate; empty if it may."""
     neighbour = situation.neighbour(identity)
     if situation.unclear:
-        return f"it is not in the configuration, but {situation.unclear}"
+        return f"the certificate is not in the configuration, but is kept because {situation.unclear}"
     if neighbour is None:
         return ""
     if neighbour.state is NeighbourState.PRESENT:
-        return f"it belongs to {neighbour.path}, which uses the same certificate_dir: list all in one file and agent"
-    return f"it was requested for {neighbour.path}, which no longer exists; {_remedy(identity)}"
+        return (
+            f"the certificate belongs to {neighbour.path}, which uses the same certificate_dir: list all certificates "
+            "in one configuration file, and run one agent"
+        )
+    return (
+        f"the certificate was requested by the configuration file {neighbour.path}, which no longer exists; "
+        f"{_remedy(identity)}"
+    )
 
 
 def _vanished(situation: Situation, identity: str, instead: str) -> str:
     """Return why a certificate may have vanished from the configuration by mistake; empty if it was just removed."""
     if not situation.config.certificates:
-        return f"the configuration lists no certificates; {_remedy(identity)}"
-    return f"the configuration lists '{instead}' in its place; {_remedy(identity)}" if instead else ""
+        return f"not deleted automatically, because the configuration lists no certificates at all; {_remedy(identity)}"
+    return (
+        (
+            f"not deleted automatically, because the configuration lists '{instead}' in its place, and services "
+            f"may still use the old files; {_remedy(identity)}"
+        )
+        if instead
+        else ""
+    )
 
 
-def _remedy(identity: str, when: str = "nothing uses it any more, also on other hosts") -> str:
+def _remedy(identity: str, when: str = "no service on any host uses the certificate any more") -> str:
     return f"if {when}, run: acme-manager-client delete {shlex.quote(identity)}"
 
 
@@ -574,8 +623,11 @@ def _within_limit(situation: Situation, steps: list[PlannedStep]) -> list[Planne
     most, due = situation.max_deletions, sum(step.final for step in steps)
     if most is None or due <= most:
         return steps
-    why = f"{due} deletions are due at once, more than -client.max-deletions={most} allows"
+    why = (
+        f"{due} deletions are due at once, more than -client.max-deletions={most} allows. Raise that limit, or delete "
+        "the certificate with `acme-manager-client delete`"
+    )
     return [
-        _held(situation, situation.subject(step.identity), f"{why}: {step.reason}") if step.final else step
+        _held(situation, situation.subject(step.identity), f"{step.reason}, but {why}") if step.final else step
         for step in steps
     ]

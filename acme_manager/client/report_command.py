@@ -53,7 +53,7 @@ async def report(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
     if names:
         return await _report_files(runner, connect, names)
     if not _has_event(runner.environ) and "CERTSPOTTER_STATE_DIR" not in runner.environ:
-        raise NotFound("specify files or folders with certificates, or the output of `nmap --script ssl-cert -oX`")
+        raise NotFound("specify files or directories with certificates, or the output of `nmap --script ssl-cert -oX`")
     return await _run_certspotter_hook(runner, connect)
 
 
@@ -63,7 +63,7 @@ async def _report_files(runner: Runner, connect: Connect, names: Sequence[str]) 
     async with connect() as manager:
         for source, entries in collected.entries_by_source.items():
             await manager.tell_found({"by": source, "found": list(entries.values())})
-            print(f"{len(entries)} reported, seen by {source}")
+            print(f"{len(entries)} certificate(s) reported to the server, source: {source}")
     for message in (*collected.errors, *collected.skipped):
         print(message, file=sys.stderr)
     if collected.needs_password and not password:
@@ -126,7 +126,10 @@ async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
             await _send(manager, entries)
     except (ManagerUnavailable, ManagerRefused, ConfigInvalid) as error:
         await trio.to_thread.run_sync(_enqueue, queue, entries)
-        print(f"not reported yet, and queued in {queue} for the next run: {error}", file=sys.stderr)
+        print(
+            f"the certificate could not be reported, and is queued in {queue} for the next run: {error}",
+            file=sys.stderr,
+        )
     return OK
 
 
@@ -151,8 +154,8 @@ def _enqueue(queue: Path, entries: Sequence[Entry]) -> None:
         replace_text(queue / f"{hashlib.sha256(text.encode()).hexdigest()}.json", text)
     except OSError as error:
         raise QueueNotWritten(
-            f"the server did not take the certificate, and it can't be queued in {queue}: {error.strerror}."
-            " Set CERTSPOTTER_STATE_DIR to certspotter's state folder"
+            f"the certificate could be neither reported to the server nor queued in {queue}: {error.strerror}. Set "
+            "CERTSPOTTER_STATE_DIR to certspotter's state directory"
         ) from error
 
 
@@ -184,4 +187,4 @@ async def _send(manager: Manager, entries: Sequence[Entry]) -> None:
             raise
         print(error, file=sys.stderr)
     else:
-        print(f"{len(entries)} reported, seen by {_CERTSPOTTER}")
+        print(f"{len(entries)} certificate(s) reported to the server, source: {_CERTSPOTTER}")

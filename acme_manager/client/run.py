@@ -70,7 +70,9 @@ _AT_ONCE = 4  # steps; the server and its CA do most of the work
 _OUTSIDE = re.compile(r"[/\\\0]|\.\.|\A\.?\Z")  # of a folder: where a path leads with such a name in it
 _MOST = 3000  # characters of names in a request; proxies accept about 8000
 _CONFIGURATION_WARNING = "configuration warning"
-EMPTY_CONFIGURATION = "the configuration file is empty, so nothing is looked after"
+EMPTY_CONFIGURATION = (
+    "the configuration file is empty, so the agent manages no certificates: add the sections 'common' and 'certificate'"
+)
 _DELETIONS = frozenset({StepKind.DELETE, StepKind.REMOVE})
 _ONLY_HERE = frozenset({StepKind.KEEP, StepKind.FETCH, StepKind.RESTORE, StepKind.REPAIR})
 
@@ -227,7 +229,11 @@ class Runner:
         for warning in loaded.warnings:
             _log.warning(_CONFIGURATION_WARNING, where=warning.where, err=warning.message)
         for objection in loaded.objections:
-            _log.error("configuration refused by -config-check", where=objection.where, err=objection.message)
+            _log.error(
+                "invalid setting in the configuration: the agent keeps running, but -config-check rejects the file",
+                where=objection.where,
+                err=objection.message,
+            )
         self.metrics.config_objections.set(len(loaded.objections))
         config = loaded.config
         # httpx logs every request; logs.py silences it by default.
@@ -237,7 +243,9 @@ class Runner:
             server = await self._server(manager, None if self.flags.pull_only else {*config.wanted, *state_file.record})
             if self.flags.pull_only and not isinstance(server, Unknown):
                 for why in dict.fromkeys(clashes(config.common, sorted(server)).values()):
-                    _log.warning("only one of two certificates can have this file", reason=why)
+                    _log.warning(
+                        "two certificates have the same file name, so only one of them gets this file", reason=why
+                    )
             situation = Situation(
                 config=config,
                 server=server,
@@ -265,7 +273,8 @@ class Runner:
         self.metrics.clock_ahead.set(situation.now - server)
         if len(situation.clocks) > 1:
             _log.warning(
-                "the clocks of this host and of the server differ, so nothing is deleted that is not due by both",
+                "the clocks of this host and the server differ: check NTP on both. Scheduled deletions wait until "
+                "they are due by both clocks",
                 ahead_by=span(situation.now - server) if situation.now > server else f"-{span(server - situation.now)}",
             )
 
@@ -305,7 +314,10 @@ class Runner:
         found: dict[str, Certificate] = {}
         for one in listed:
             if any(map(_OUTSIDE.search, (one.name or "-", one.issuer, one.domain))):
-                _log.warning("certificate ignored, its name would lead outside the folder", name=one.id.key)
+                _log.warning(
+                    "certificate from the server ignored, because its name would create files outside certificate_dir",
+                    name=one.id.key,
+                )
             else:
                 found[identity_of(one)] = one
         places = (one.key.partition("/")[2] for identity, one in found.items() if ours is not None and identity in ours)
@@ -319,7 +331,11 @@ class Runner:
         if view.tools.config == ClientConfig():
             return RunResult(problems=[EMPTY_CONFIGURATION], code=INCOMPLETE)
         invalid = view.loaded.invalid
-        problems = [f"the last configuration stays in use: {invalid}"] if invalid else []
+        problems = (
+            [f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"]
+            if invalid
+            else []
+        )
         with reported(problems):
             await self._take_notes(view)
         await self.renewed_token.renew(view.tools.manager)
@@ -328,7 +344,7 @@ class Runner:
         await trio.to_thread.run_sync(note_nodes, view.tools.config.common.certificate_dir, view.tools.manager)
         for step in view.steps:
             log = _log.debug if step.action is StepKind.KEEP else _log.info
-            log("planned", step=str(step.action), certificate=step.identity, reason=step.reason)
+            log("step planned", step=str(step.action), certificate=step.identity, reason=step.reason)
         step_runner = StepRunner(
             tools=view.tools,
             backup=view.backup,
@@ -340,7 +356,7 @@ class Runner:
         refused = [] if self.flags.pull_only else await hooks.before(steps)
         if refused:  # what the server has renewed is installed all the same
             why = refused[0].partition(": ")[0]  # its output may have secrets
-            problems.append(f"nothing was changed on the server, as {why}")
+            problems.append(f"nothing was changed on the server, because pre_cmd_run failed: {why}")
             view = replace(view, steps=[step for step in view.steps if step.action in _ONLY_HERE])
         done, troubles = await self._do(view, step_runner)
         problems += troubles
@@ -438,7 +454,7 @@ class Runner:
             if identity in failed_checks:
                 checked[identity] = replace(checked[identity], why=why)
             else:
-                problems.append(f"{identity} is not delivered: {why}")
+                problems.append(f"{identity} is installed, but not deployed: {why}")
         verification = replace(verification, checked=checked)
         for identity, why in verification.problems.items():
             problems.append(f"{identity} is not served: {why}" if identity in failed_checks else f"{identity}: {why}")
@@ -478,7 +494,7 @@ class Runner:
         undone = [*(f"{identity}: {why}" for identity, why in view.undone.items()), *messages]
         report = attrs.evolve(
             report_of(this_host(), situation, verification.results, tools.now, pull=self.flags.pull_only),
-            foreign=tuple(self.verifier.sights.foreign),
+            foreign=tuple(self.verifier.sights.foreign) if tools.config.common.discover else (),
             undone=tuple(map(printable, undone[:MOST_UNDONE])),
             crls=await self.trust_files.for_report(tools.config.common.certificate_dir),
         )
@@ -497,9 +513,13 @@ class Runner:
         for steps in filter(None, (replacements, deletions)):
             # The old certificate may be in use until its replacement is installed.
             if steps is deletions and any(one.problem or one.under_way for one in done if not one.step.held):
-                left.append(f"deletions held back until the other steps are done: {len(steps)}")
+                left.append(
+                    f"{len(steps)} deletion(s) postponed until the steps for all other certificates have succeeded"
+                )
             elif not await has_settled(path, view.loaded.digest, self.clock):
-                left.append(f"{len(steps)} steps were left to the next run: the configuration file is being changed")
+                left.append(
+                    f"{len(steps)} step(s) postponed to the next run, because the configuration file is being changed"
+                )
             else:
                 done += await together(step_runner.carry_out, steps, at_once=_AT_ONCE)
         kept = len(deletions) - sum(one.step.action in _DELETIONS for one in done)

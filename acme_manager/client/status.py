@@ -108,7 +108,9 @@ def _host_problems(view: RunView) -> Sequence[str]:
     if view.tools.config == ClientConfig():
         problems.append(EMPTY_CONFIGURATION)
     if view.loaded.invalid and not any(str(view.loaded.invalid) in problem for problem in problems):
-        problems.append(f"the last configuration stays in use: {view.loaded.invalid}")
+        problems.append(
+            f"the configuration file is invalid, so the last valid configuration stays in use: {view.loaded.invalid}"
+        )
     return problems
 
 
@@ -119,7 +121,7 @@ def _is_idle(notes: Notes, now: float) -> bool:
 def _last_run(notes: Notes, now: float) -> str:
     text = f"the last run was at {datetime.fromtimestamp(notes.ran_at, UTC):%Y-%m-%d %H:%M} UTC"
     if _is_idle(notes, now):
-        text += ", and none is due: start the agent, or its timer"
+        text += ", and no further run is scheduled: start the agent (systemctl start acme-manager-client) or its timer"
     return text
 
 
@@ -225,7 +227,11 @@ def _installed_state(disk: OnDisk | None, present: Certificate | None) -> str:
 def _print_table(view: RunView, rows: Sequence[StatusRow], to_do: Mapping[str, str]) -> None:
     """Print short cells in the table, and explanations and remedies below the table."""
     server = view.situation.server
-    details = [f"names and dates are from the installed files, as {server.why}"] if isinstance(server, Unknown) else []
+    details = (
+        [f"names and dates are from the installed files, because the server's list is unavailable: {server.why}"]
+        if isinstance(server, Unknown)
+        else []
+    )
     table = []
     for row in rows:
         short = replace(row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, tlsa=None)

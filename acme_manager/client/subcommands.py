@@ -49,7 +49,7 @@ _NOT_INSTALLED_YET = (
     "without the service, run: acme-manager-client -client.once"
 )
 _ONLY_FETCHES = (
-    "This host only fetches certificates (-client.pull-only): {} the certificate on its page at the server, or see "
+    "This host only fetches certificates (-client.pull-only): {} the certificate on its page in the web UI, or see "
     "'Pull-only and full mode' in the agent's manual"
 )
 
@@ -86,7 +86,12 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         async with self.runner.view(cleanup=self._flags.cleanup_enabled) as view:
             unknown = view.situation.server if isinstance(view.situation.server, Unknown) else None
             if unknown and not self._flags.json:
-                console().print(Text(f"nothing would be done without the server's list: {unknown.why}", style="red"))
+                console().print(
+                    Text(
+                        f"a run would change nothing, because the server's list is unavailable: {unknown.why}",
+                        style="red",
+                    )
+                )
             steps = [{"action": str(it.action), "certificate": it.identity, "reason": it.reason} for it in view.steps]
             show(steps, ("action", "certificate", "reason"), as_json=self._flags.json)
             return UNREACHABLE if unknown else OK
@@ -142,7 +147,10 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         """Hand certificates to these destinations, whatever waits; or say what that would do."""
         config = self._config()
         if unknown := [name for name in names if name not in config.destinations]:
-            raise NotFound(f"{self._flags.config_path} has no destination '{unknown[0]}'")
+            raise NotFound(
+                f"{self._flags.config_path} has no destination '{unknown[0]}': use a name from its 'destinations' "
+                "section"
+            )
         if not names:
             raise NotFound(f"specify a destination: {', '.join(config.destinations) or 'none is configured'}")
         state_file = await open_state_file(config.common)
@@ -151,7 +159,10 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             distribution = self.runner.distribution(tools, names)
             found = await (distribution.rehearse() if self._flags.dry_run else distribution.make_round())
         if not (found or distribution.troubles):
-            raise NotFound(f"no certificate with the destination '{names[0]}' is installed yet")
+            raise NotFound(
+                f"no certificate with the destination '{names[0]}' is installed yet: add the destination to a "
+                "certificate's 'destinations', and let the agent run once"
+            )
         rows = [
             {"destination": one.destination.name, "certificate": one.wanted.identity, "result": one.in_words}
             for one in found
@@ -171,7 +182,10 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         known = [find_client(name) for name in names]
         clients = ", ".join(quote(one.name) for one in acme_clients())
         if None in known:
-            raise NotFound(f"no lines are known for '{names[known.index(None)]}'; choose one of: {clients}")
+            raise NotFound(
+                f"no instructions are available for the ACME client '{names[known.index(None)]}'; choose one of: "
+                f"{clients}"
+            )
         async with self._manager() as manager:
             key = await manager.acme_key()
         values = {"directory": key.directory, "kid": key.kid, "hmac_key": key.hmac_key}
@@ -183,7 +197,10 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             print(f"# {step.where}\n{step.text}\n" if step.where else f"{step.text}\n")
         if not names:
             print(f"Directory  {key.directory}\nKey ID     {key.kid}\nHMAC key   {key.hmac_key}\n")
-            print("`acme-manager-client acme-key certbot` prints the lines for certbot. There are others for:")
+            print(
+                "`acme-manager-client eab certbot` prints the commands for certbot. Instructions are also available "
+                "for:"
+            )
             print(clients.removeprefix("certbot, "))
         return OK
 
@@ -219,20 +236,27 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
     async def _delete(self, steps: StepRunner, identity: str, known: Mapping[str, Certificate], tell: Tell) -> str:
         """Delete one certificate, and return what went wrong."""
         if self._flags.pull_only and identity in known:
-            raise NotConfirmed(f"the server still has {identity}, and -client.pull-only changes nothing there")
+            raise NotConfirmed(
+                f"{identity} still exists on the server, and -client.pull-only changes nothing there: delete the "
+                "certificate in the web UI first"
+            )
         common, record = steps.tools.config.common, steps.tools.state_file.record
         files = paths_of(common, identity).every() if common.certificate_dir else ()
         if settings := await trio.to_thread.run_sync(place_of, files):
             instead = record[identity].replaced_by if identity in record else ""
-            change = f"put those of '{instead}' there" if instead else "take them out of there"
-            print(problem := f"{identity} stays: {settings} has its files, and needs them to start; {change} first")
+            replacement = f"the files of '{instead}'" if instead else "another certificate"
+            problem = (
+                f"{identity} was not deleted: {settings} refers to its files, and the service would not start without "
+                f"them. Configure the service to use {replacement} first"
+            )
+            print(problem)
             return problem
         revoke = common.revoke_on_delete and identity in known
         if identity in known:
             await _name_others(steps.tools.manager, known[identity])
         self._confirm("revoke and delete" if revoke else "delete", identity)
         action = StepKind.DELETE if identity in known else StepKind.REMOVE
-        reason, present = "somebody asked for it", known.get(identity)
+        reason, present = "requested with the delete command", known.get(identity)
         step = PlannedStep(action=action, identity=identity, reason=reason, present=present)
         problem = (await steps.carry_out(step)).problem
         if problem:
@@ -240,9 +264,12 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         tell(identity, f"{'revoked and ' if revoke else ''}deleted", {})
         for path in files:
             if path.exists():
-                print(f"{path} stays: it was not installed by this agent")
+                print(f"{path} was not deleted, because this agent did not install it")
         if identity in steps.tools.config.wanted:
-            print(f"{self._flags.config_path} still lists it: remove it there, too")
+            print(
+                f"{self._flags.config_path} still lists {identity}: remove the entry, or the next run requests the "
+                "certificate again"
+            )
         return ""
 
     def _confirm(self, what: str, identity: str) -> None:
@@ -252,7 +279,7 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             raise NotConfirmed(f"to {what} {identity} without a terminal, add -yes")
         question = f"{what.capitalize()} {identity}? To confirm, type {identity}: "
         if input(question).strip() != identity:
-            raise NotConfirmed(f"{identity} was left as it is")
+            raise NotConfirmed(f"cancelled: {identity} was not changed")
 
     async def _found(self, manager: Manager, names: Names) -> Sequence[Certificate]:
         """Return the server's certificates with these names; without names, all of them."""
@@ -275,7 +302,7 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
 async def _name_others(manager: Manager, certificate: Certificate) -> None:
     """Print which other hosts are about to lose a certificate."""
     if others := await listed_elsewhere(manager, certificate):
-        print(f"{identity_of(certificate)} is also listed on {', '.join(sorted(others))}")
+        print(f"{identity_of(certificate)} is also configured on these hosts: {', '.join(sorted(others))}")
 
 
 def _chosen(known: Collection[C], names: Names) -> Sequence[C]:
@@ -287,14 +314,18 @@ def _chosen(known: Collection[C], names: Names) -> Sequence[C]:
         ]
         if len(fits) != 1:
             what = "no certificate" if not fits else "more than one certificate"
-            raise NotFound(f"the server has {what} '{name}': `list` shows the names to use")
+            raise NotFound(
+                f"the server has {what} '{name}' for this token: `acme-manager-client list` shows the names to use"
+            )
         found += fits
     return found
 
 
 def _needed(names: Names) -> Names:
     if not names:
-        raise NotFound("specify a certificate by name or by issuer/domain; `list` shows them")
+        raise NotFound(
+            "specify a certificate by name or as issuer/domain; `acme-manager-client list` shows the certificates"
+        )
     return names
 
 
@@ -310,13 +341,16 @@ async def try_renewal(runner: Runner, identity: str) -> tuple[Certificate, Seque
     async with runner.view(due=identity) as view:
         manager, wanted = view.tools.manager, view.tools.config.wanted[identity]
         if not runner.flags.yes and (found := await manager.objections(as_requested(wanted, view.tools.config.common))):
-            raise NotRenewed(f"nothing was ordered: {'; '.join(found)}. With -yes, it is ordered all the same")
+            raise NotRenewed(
+                f"nothing was ordered, because the preflight check failed: {'; '.join(found)}. To order anyway, add "
+                "-yes"
+            )
         steps = [one for one in view.steps if one.identity == identity]
         result = await runner.carry_out(replace(view, steps=steps))
         for one in await manager.certificates():
             if identity_of(one) == identity:
                 return one, result.problems
-        waits = "the CA is still working on it: the agent installs it"
+        waits = "the CA is still issuing the new certificate, which a later run of the agent installs"
         raise NotRenewed(f"{'; '.join(result.problems) or waits}. The imported certificate stays installed")
 
 

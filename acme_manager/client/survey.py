@@ -76,14 +76,17 @@ async def with_answers(situation: Situation, tools: Tools, verifier: Verifier) -
     used = dict(await verifier.users(common, going))
     for one in going if common.certificate_dir else ():
         if settings := await trio.to_thread.run_sync(place_of, paths_of(common, one).every()):
-            used[one] = f"{settings} has its files: take them out there"
+            used[one] = f"{settings} still refers to its files: configure that service to use another certificate"
     for identity in going:
         with isolated(OptionalTask.VERIFICATION, tools.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             destination = await _destination_with(identity, tools)
             if destination:
-                used[identity] = f"{destination} shows it: give that another one, or remove it from 'destinations'"
+                used[identity] = (
+                    f"the destination {destination} still serves it: deliver another certificate there, or remove the "
+                    "destination from 'destinations'"
+                )
         if outcome.failure:
-            used[identity] = f"a destination may still use it, as {outcome.failure}"
+            used[identity] = f"a destination may still use the certificate ({outcome.failure})"
     return replace(situation, elsewhere=elsewhere, unfit=unfit, in_use=used)
 
 
@@ -119,11 +122,11 @@ def on_disk(situation: Situation) -> dict[str, OnDisk]:
 def _unclear(loaded: Loaded, before: ListedCertificates) -> str:
     """Return why something may be missing from a configuration; empty if nothing is."""
     if loaded.invalid:
-        return "the configuration file can't be used any more"
+        return "the configuration file is invalid"
     if loaded.unknown:
         return f"the configuration has an unknown key: {loaded.unknown[0]}"
     if before.ended and not loaded.ended:
-        return "the configuration file may have been cut off: its last line has lost its line break"
+        return "the configuration file may be truncated: its last line no longer ends with a line break"
     return ""
 
 

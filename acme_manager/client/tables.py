@@ -20,7 +20,10 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.times import parse_time
 
 _WIDE = 1000  # columns without a terminal, so that nothing is cut off or wrapped
-_NONE = "none: `status` shows what the configuration lists below 'certificate', `list` what the token may read"
+_NONE = (
+    "no certificates to show. `status` shows the certificates in the agent's configuration, and `list` shows those on "
+    "the server that this token may read"
+)
 _SOON, _VERY_SOON = 14, 3  # days left
 _DAY = 86400.0
 _COLOURS = {

@@ -121,5 +121,5 @@ def _deliver(system: System) -> None:
         "openssl s_client -connect nas.example.com:443 </dev/null 2>/dev/null | openssl x509 -noout -ext subjectAltName"
     )
     system.run(f"timeout 60 sh -c {shlex.quote(f'until {shown} | grep www.example.com; do sleep 0.2; done')}")
-    system.expect("acme-manager-client deliver nas -dry-run", "the log-in works", "serves this certificate already")
+    system.expect("acme-manager-client deliver nas -dry-run", "the login works", "already has this certificate")
     system.expect("acme-manager-client deliver nas", "served")

@@ -216,12 +216,15 @@ class Readers:
     async def run(self) -> None:
         """Listen until cancelled. Returns at once where the kernel doesn't tell, which is logged."""
         if os.geteuid():
-            _log.info("without root, only services in a certificate's 'check' (host:port) are sure to be seen")
+            _log.info(
+                "the agent is not running as root and may miss services on this host. To verify a service, set "
+                "'check: host:port' on its certificate"
+            )
             return
         self._events = self._libc.fanotify_init(_CLOSE_ON_EXEC | _NON_BLOCKING, os.O_RDONLY | os.O_CLOEXEC)
         if self._events < 0:
             why = os.strerror(ctypes.get_errno())
-            _log.info("the kernel doesn't tell who reads certificates: reloads are noticed by the next run", err=why)
+            _log.info("fanotify is unavailable, so the agent notices service reloads only at its next run", err=why)
             return
         try:
             while True:

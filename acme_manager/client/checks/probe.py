@@ -66,7 +66,10 @@ system_default = contexts
 [contexts]
 SignatureAlgorithms = {}
 """
-_ALONE = "sends it without its CA's certificate, so many clients refuse it: `bundle: true` puts both into one file"
+_ALONE = (
+    "sends the certificate without its intermediate CA certificate, so many clients reject the connection. Set "
+    "`bundle: true` on the certificate to get both in one file"
+)
 
 
 class Leaf(CertificateFacts, frozen=True):
@@ -164,7 +167,7 @@ async def shown_by_any_version(connection: trio.SocketStream, server_name: str |
         )
     found = Leaf.of(x509.load_der_x509_certificate(done.stdout)) if done.stdout else None
     if done.returncode or (found is not None and found.key_type != key_type):
-        raise OSError(f"{program.name} did not ask for the certificate")
+        raise OSError(f"{program.name} could not request the {key_type} certificate")
     return found
 
 
@@ -227,7 +230,11 @@ def parse_check(text: str) -> ServiceCheck:
             f"'{text}' is not in the form host:port[/protocol], as in 'localhost:443' or '[::1]:25/smtp'", "check"
         )
     if protocol and protocol not in PROTOCOLS:
-        raise InvalidRequest(f"'{protocol}' is not one of {', '.join(PROTOCOLS)}; leave it out for TLS", "check")
+        raise InvalidRequest(
+            f"'{protocol}' is not a supported STARTTLS protocol: use one of {', '.join(PROTOCOLS)}, or omit the "
+            "protocol for plain TLS",
+            "check",
+        )
     return ServiceCheck(host=host, port=port, protocol=protocol)
 
 
@@ -344,13 +351,16 @@ async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
 
 async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> Leaf:
     if check.protocol == "mysql":  # it has one certificate, and blocks hosts whose handshakes fail
-        raise HandshakeRefused(f"MySQL is not asked for an {key_type} certificate")
+        raise HandshakeRefused(f"MySQL has only one certificate, so no separate {key_type} certificate is requested")
     with suppress(trio.BrokenResourceError):
         return await _ask(check, name, partial(shown, protocol=check.spoken, key_type=key_type))
     try:  # the server may offer only TLS 1.3
         leaf = await _ask(check, name, partial(shown_by_any_version, key_type=key_type))
     except (trio.TooSlowError, OSError) as error:
-        raise Unseen(f"it has another certificate, and could not be asked for the {key_type} one") from error
+        raise Unseen(
+            "the server's default certificate has a different key type, and the agent could not request the "
+            f"{key_type} certificate"
+        ) from error
     if leaf is None:
         raise HandshakeRefused(f"the server has no {key_type} certificate")
     return leaf
@@ -387,7 +397,7 @@ async def _verify_names(check: ServiceCheck, expectation: _Expectation) -> Probe
         try:
             served = await _served_for(check, name, expectation)
         except Unseen as error:
-            return ProbeResult(ok=False, unseen=True, why=f"{check}: can't be seen from here: {error}")
+            return ProbeResult(ok=False, unseen=True, why=f"{check}: can't be verified from this host: {error}")
         except NoTls as error:
             failures.append(ProbeResult(ok=False, why=f"{check}: {error}"))
             if name == expectation.required_name or not isinstance(error, HandshakeRefused):
@@ -435,7 +445,7 @@ def _result_for(check: ServiceCheck, name: str, served: Leaf, expectation: _Expe
         why = expected.lacks(served, check)
         return ProbeResult(ok=True, status=status, why=why, serial=served.serial, not_after=served.ends)
     foreign = not covers(served.names, name)
-    whose = f", that of {listed(sorted(served.names))}" if foreign else ""
+    whose = f" (issued for {listed(sorted(served.names))})" if foreign else ""
     validity = "expired on" if status is NameStatus.EXPIRED else "valid until"
     why = (
         f"{check} serves a different certificate for {name}{whose}: serial {served.serial}, {validity} "
@@ -462,7 +472,7 @@ async def _ask(check: ServiceCheck, name: str, ask: Callable[[trio.SocketStream,
             with trio.move_on_after(_GREETING) as greeting:
                 await start_tls(connection, check.protocol, server_name or name)
             if greeting.cancelled_caught:
-                raise Unseen(f"it has not begun to talk within {_GREETING:.0f} s")
+                raise Unseen(f"the server sent no greeting within {_GREETING:.0f} s")
         with trio.fail_after(_ATTEMPT):
             return await ask(connection, server_name)
 
@@ -485,7 +495,7 @@ def _socket_in(network: Path, host: str) -> socket.socket:
     libc = ctypes.CDLL(None, use_errno=True)
     with open("/proc/thread-self/ns/net", "rb") as own, network.open("rb") as there:  # noqa: PTH123 the same in both
         if libc.setns(there.fileno(), _NETWORK):
-            raise OSError(ctypes.get_errno(), "can't enter the network of a container")
+            raise OSError(ctypes.get_errno(), "can't enter the container's network namespace")
         try:
             return socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         finally:

@@ -45,7 +45,7 @@ def place_of(files: Iterable[Path]) -> str:
         searching.start()
         searching.join(_PATIENCE)
         _HUNG.extend([searching] if searching.is_alive() else [])
-    return found[0] if found else f"perhaps something in {_SETTINGS} that does not respond"
+    return found[0] if found else f"a file in {_SETTINGS} that could not be read in time"
 
 
 class OtherFiles:

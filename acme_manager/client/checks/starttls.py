@@ -93,7 +93,7 @@ class _Conversation:
                 in_multiline_reply = True
             if not in_multiline_reply and not (after and line.startswith(after)):
                 raise NoTls(f"the server answered {line[:80].decode(errors='replace')!r}")
-        raise NoTls("the server's answer does not end")
+        raise NoTls("the server's answer has too many lines")
 
     async def _more(self) -> None:
         octets = await self._stream.receive_some(4096)

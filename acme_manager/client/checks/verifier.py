@@ -128,11 +128,12 @@ class Verifier:
         """
         common = config.common
         with_check = [wanted for wanted in config.certificates if wanted.check and common.certificate_dir]
-        if not (with_check or common.look):
+        if not (with_check or common.verify or common.discover):
             self._metrics.served.forget_others()
             return Verification(checked={}, on_host={}, not_revocable=frozenset())
         leaves: Mapping[str, Leaf] = {}
-        with isolated(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
+        task = OptionalTask.VERIFICATION if with_check or common.verify else OptionalTask.DISCOVERY
+        with isolated(task, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
             leaves = await self._read_installed(common, identities)
         run_check = partial(self._run_check, common=common, neighbors=leaves.values(), changed=changed, now=now)
         results = await together(run_check, with_check, at_once=_MAX_CONCURRENT_CHECKS)
@@ -140,8 +141,11 @@ class Verifier:
         not_revocable = {identity for identity, result in checked.items() if result.unseen}
         on_host: Mapping[str, ProbeResult] = {}
         files_read = False
-        if common.look and not outcome.failure:
+        if not common.discover:
+            self._unmanaged = {}
+        elif not outcome.failure:
             files_read = await self._discover_files(common)
+        if common.verify and not outcome.failure:
             verified = {identity for identity, result in checked.items() if result.ok}
             reload = may_reload and common.reload and common.cmd_enabled
             # Each step has its own timeout, so that a reload command is never interrupted early.
@@ -149,7 +153,10 @@ class Verifier:
                 installed = Installed(leaves, self._unmanaged, now)
                 on_host = await self._verify_host(common, installed, changed, verified, reload=reload)
                 not_revocable |= self.sights.old
-        if common.look and outcome.failure:
+        elif common.discover and not outcome.failure:
+            with isolated(OptionalTask.DISCOVERY, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
+                await self.sights.look(Installed(leaves, self._unmanaged, now))
+        if common.verify and outcome.failure:
             on_host = {identity: not_verified(outcome.failure) for identity in identities if identity not in checked}
             not_revocable |= set(identities)
         verification = Verification(
@@ -163,7 +170,7 @@ class Verifier:
 
     async def users(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, str]:
         """Return why each certificate may be in use on this host and must not be deleted, by identity."""
-        if not (common.look and common.certificate_dir and identities):
+        if not (common.verify and common.certificate_dir and identities):
             return {}
         reasons: dict[str, str] = {}
         with isolated(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
@@ -172,9 +179,13 @@ class Verifier:
             for identity, sights in (await fresh.look(Installed(leaves, {}))).items():
                 for sight in sights:
                     if _is_version_of(sight, leaves[identity]):
-                        reasons.setdefault(identity, f"{sight.listener} has its files: take them out there")
+                        reasons.setdefault(
+                            identity,
+                            f"{sight.listener} still serves the certificate: configure that service to use another "
+                            "certificate",
+                        )
         if outcome.failure:
-            return dict.fromkeys(identities, f"a service may still use it, as {outcome.failure}")
+            return dict.fromkeys(identities, f"a service may still use the certificate ({outcome.failure})")
         return reasons
 
     async def _run_check(
@@ -202,7 +213,7 @@ class Verifier:
             return not_verified(outcome.failure)
         result = worst(results)
         if not result.ok:
-            event = "not served" if result.wrong else "not verified"
+            event = "certificate is not served" if result.wrong else "certificate is not verified"
             _log.warning(event, certificate=wanted.identity, check=wanted.check, err=result.why, told="not_served")
         return result
 
@@ -271,10 +282,10 @@ class Verifier:
             error = await run_command(Command(text=command, timeout=common.post_cmd_timeout), identities, os.environ)
             if error:
                 self._reloads -= {(command, installed.leaves[identity]) for identity in identities}  # for a retry
-                _log.warning("service not reloaded, though it shows an old certificate", err=error, told="old_served")
+                _log.warning("reload failed, the service still serves an old certificate", err=error, told="old_served")
             else:
                 _log.info(
-                    "service reloaded, since it showed an old certificate", command=command, certificates=identities
+                    "reloaded a service that still served an old certificate", command=command, certificates=identities
                 )
         return {identity for identities in due.values() for identity in identities}
 
@@ -339,8 +350,8 @@ async def _describe_fault(sight: Sight) -> str:
         return f"{sight.listener} serves {what} for {sight.name}: {_USE_INSTALLED_FILES}"
     return (
         f"{sight.listener} serves an {sight.status} certificate for {sight.name}, valid until "
-        f"{served.ends:%Y-%m-%d %H:%M} UTC: {await remedy_for(sight.listener)}; "
-        f"if that changes nothing, see its log, and {_USE_INSTALLED_FILES}"
+        f"{served.ends:%Y-%m-%d %H:%M} UTC. To fix this: {await remedy_for(sight.listener)}; if that doesn't help, "
+        f"check the service's log, and {_USE_INSTALLED_FILES}"
     )
 
 
@@ -348,7 +359,10 @@ async def remedy_for(listener: Listener) -> str:
     """Return the command or instruction that makes a service read its certificate files again."""
     service = listener.service
     if service.container:
-        return f"restart container {service.container}; a reload is enough if it has mounted the folder, not the file"
+        return (
+            f"restart container {service.container} (a reload is enough if the container mounts the directory instead "
+            "of single files)"
+        )
     if not service.unit:
         return f"reload or restart {listener.program}"
     can_reload = b""

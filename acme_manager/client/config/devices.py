@@ -55,7 +55,7 @@ DEVICES = (
         tried=MOCK,
         places=("ACM_ARN",),
         apart=("AWS_REGION",),
-        limits="never another `key_type`",
+        limits="`key_type` can't be changed after the first delivery",
     ),
     Device(
         "Dell iDRAC 9, HPE iLO 6, Supermicro, OpenBMC",
@@ -86,7 +86,7 @@ DEVICES = (
         hook="fritzbox",
         needed=tuple(f"DEPLOY_FRITZBOX_{one}" for one in ("URL", "USERNAME", "PASSWORD")),
         places=("DEPLOY_FRITZBOX_URL",),
-        limits="RSA keys before FRITZ!OS 8.25",
+        limits="only RSA keys before FRITZ!OS 8.25",
     ),
     Device("Gcore CDN", hook="gcore_cdn", needed=("DEPLOY_GCORE_CDN_USERNAME", "DEPLOY_GCORE_CDN_PASSWORD")),
     Device(
@@ -126,7 +126,7 @@ DEVICES = (
         needed=("RUCKUS_USER", "RUCKUS_PASS"),
         usual=("RUCKUS_HOST",),
         places=("RUCKUS_HOST",),
-        limits="RSA keys before Unleashed 200.13",
+        limits="only RSA keys before Unleashed 200.13",
     ),
     Device(
         "Synology DSM",
@@ -144,7 +144,7 @@ DEVICES = (
         needed=("DEPLOY_TRUENAS_APIKEY",),
         usual=("DEPLOY_TRUENAS_HOSTNAME", "DEPLOY_TRUENAS_SCHEME: https"),
         places=("DEPLOY_TRUENAS_HOSTNAME",),
-        limits="up to 25.10",
+        limits="only versions up to 25.10",
     ),
     Device(
         "Zyxel GS1900",
@@ -152,7 +152,7 @@ DEVICES = (
         usual=("DEPLOY_ZYXEL_SWITCH", "DEPLOY_ZYXEL_SWITCH_USER", "DEPLOY_ZYXEL_SWITCH_PASSWORD"),
         places=("DEPLOY_ZYXEL_SWITCH",),
         keys="rsa",
-        limits="firmware from 2.80",
+        limits="needs firmware 2.80 or later",
     ),
 )
 _KNOWN = {(one.program, one.hook): one for one in DEVICES}
@@ -189,4 +189,6 @@ def unfit(destination: Destination, key_type: str) -> str:
     device = device_of(destination)
     if device is None or key_type.lower().startswith(device.keys):
         return ""
-    return f"{device.name} takes no {key_type.lower()} key: the certificate needs the key_type {device.keys}2048"
+    return (
+        f"{device.name} does not support {key_type.lower()} keys: set 'key_type: {device.keys}2048' on the certificate"
+    )

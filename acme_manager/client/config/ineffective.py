@@ -25,14 +25,14 @@ _Finding = tuple[str, str]  # a key of a section, and the warning about it
 
 _PULL_ONLY = "has no effect with -client.pull-only"
 _IGNORED_IN_PULL_MODE = {
-    "cert_days": "set the lifetime on the certificate at the server",
-    "cert_days_renewal": "set 'renewal_days' on the certificate at the server",
+    "cert_days": "set the certificate's lifetime on the server",
+    "cert_days_renewal": "set the certificate's 'renewal_days' on the server",
     "certificate_backup": "this agent only reads backups, so enable it on the host that requests the certificate",
     "certificate_keyfile_no_generate": "this agent never generates keys",
-    "pre_cmd_run": "it runs only before changes on the server, so use 'post_cmd_run'",
+    "pre_cmd_run": "the command runs only before changes on the server, so use 'post_cmd_run'",
     "pre_cmd_timeout": "'pre_cmd_run' never runs",
-    "revoke_on_update": "revoke earlier versions on the certificate's page at the server",
-    "revoke_on_delete": "revoke the certificate on its page at the server",
+    "revoke_on_update": "revoke earlier versions on the certificate's page in the web UI",
+    "revoke_on_delete": "revoke the certificate on its page in the web UI",
     "delay_before_delete": "this agent deletes no certificates on the server",
 }
 _NEEDS_COMMANDS = "has no effect: commands only run with 'cmd_enabled: true' in 'common'"
@@ -51,7 +51,10 @@ def ineffective_settings(config: ClientConfig, written: Mapping[str, Any], *, pu
     used = {name for entry in config.certificates for name in entry.destinations}
     for index, name in enumerate(config.destinations):
         if name not in used:
-            yield ("destinations", index), f"receives nothing: add 'destinations: [{name}]' to a certificate"
+            yield (
+                ("destinations", index),
+                (f"is not used by any certificate: add 'destinations: [{name}]' to a certificate"),
+            )
     if config.vault is not None and not pull and "certificate_backup" not in written:
         yield ("storage", "vault"), "has no effect: keys are only backed up with 'certificate_backup: true' in 'common'"
 
@@ -83,8 +86,8 @@ def _in_common(config: ClientConfig, written: Mapping[str, Any], *, pull: bool) 
         for key in _changed(common, _COMMON_FILE_SETTINGS):
             yield key, _NEEDS_DEPLOY
     yield from _command_settings(config)
-    if common.reload and not common.look:
-        yield "reload", "has no effect, because the agent does not look for services: remove 'look: false'"
+    if common.reload and not common.verify:
+        yield "reload", "has no effect, because deployment verification is disabled: set 'verify: true' in 'common'"
     if common.trust and common.certificate_dir is None:
         yield "trust", "has no effect: set 'certificate_dir' in 'common', where the CA's files are written"
     if _changed(common, ["cert_days_renewal"]) and not all(entry.renewal_days for entry in config.certificates):
@@ -119,7 +122,7 @@ def _in_entry(entry: WantedCertificate, common: CommonSection, *, pull: bool) ->
     if entry.rollback and not (entry.post_cmd_run or common.post_cmd_run):
         yield "rollback", "has no effect, because only a failed command causes a rollback: set 'post_cmd_run'"
     if entry.group and not _group_can_read(entry, common):
-        yield "group", "can't read the key: set 'certificate_keyfile_perm: 0640' in 'common'"
+        yield "group", "has no permission to read the key: set 'certificate_keyfile_perm: 0640' in 'common'"
     yield from _keystore_settings(entry)
 
 

@@ -174,7 +174,10 @@ class LastConfiguration:
 def _consider(reading: _Reading, path: Path, common: CommonSection, certificates: Sequence[WantedCertificate]) -> None:
     """Note what is no error, but probably not what somebody wants."""
     if common.cmd_enabled and is_open(path, stat.S_IWOTH):
-        told = f"runs commands from a file that every user of this host can change: chmod o-w {shlex.quote(str(path))}"
+        told = (
+            "lets every user of this host run commands as the agent, because the configuration file is "
+            f"world-writable. Run: chmod o-w {shlex.quote(str(path))}"
+        )
         reading.object(("common", "cmd_enabled"), told)
     reading.warnings += reading.told(notices(common, certificates))
     found = (*typed(reading.document), *objections(common, certificates))
@@ -197,7 +200,7 @@ def _destinations(reading: _Reading, raw: Any) -> dict[str, Destination]:
     found: dict[str, Destination] = {}
     for steps, one in reading.sections("destinations", raw, Destination):
         if one.name in found:
-            reading.complain((*steps, "name"), "is also the name of another destination")
+            reading.complain((*steps, "name"), "is already the name of another destination: choose a unique name")
         found[one.name] = one
         program = {"path": one.program, "checksum": one.checksum}
         for (*_, key), message in check([program], allow_unverified=False) if "/" in one.program else ():
@@ -211,11 +214,23 @@ def _ways(
     """Check that certificates can get to their destinations."""
     for index, one in enumerate(certificates):
         if unknown := [name for name in one.destinations if name not in destinations]:
-            yield ("certificate", index, "destinations"), f"has '{unknown[0]}', which is not in 'destinations'"
+            yield (
+                ("certificate", index, "destinations"),
+                (
+                    f"lists '{unknown[0]}', which is not defined: add it to the top-level 'destinations' section, or "
+                    "correct the name"
+                ),
+            )
         if one.device_key and len(one.destinations) != 1:
-            yield ("certificate", index, "device_key"), "needs exactly one destination: devices have keys of their own"
+            yield (
+                ("certificate", index, "device_key"),
+                ("needs exactly one destination, because each device generates its own key"),
+            )
         if one.destinations and common.certificate_dir is None:
-            yield ("common", "certificate_dir"), "is missing: what destinations get is installed there first"
+            yield (
+                ("common", "certificate_dir"),
+                ("is missing: certificates are installed there before they are delivered to destinations"),
+            )
 
 
 def _within(wanted: WantedCertificate, common: CommonSection) -> Iterator[tuple[str, str]]:
@@ -237,7 +252,7 @@ def _together(common: CommonSection, vault: VaultConfig | None, path: Path, *, b
     if common.certificate_deploy and folder is None:
         yield ("common", "certificate_dir"), "is missing: 'certificate_deploy: true' installs the files there"
     if folder is not None and folder.resolve() == path.resolve().parent:
-        yield ("common", "certificate_dir"), "must not be the folder of the configuration file"
+        yield ("common", "certificate_dir"), "must not be the directory that contains the configuration file"
     if common.certificate_backup and vault is None and not backed:
         yield ("storage", "vault"), "is missing: 'certificate_backup: true' stores the keys there"
     endings = {getattr(common, key) for key in _EXTENSIONS}
@@ -334,7 +349,11 @@ async def has_settled(path: Path, digest: str, clock: Clock) -> bool:
         age = clock.now().timestamp() - seen.st_mtime
         if age < _QUIET and await file_digest(path) == digest:
             pause = min(_QUIET - age, _QUIET)  # the clock may be wrong
-            _log.info("waiting, since the configuration file has just changed", path=str(path), seconds=round(pause, 1))
+            _log.info(
+                "the configuration file has just changed, waiting in case it is still being written",
+                path=str(path),
+                seconds=round(pause, 1),
+            )
             await trio.sleep(pause)
         return await file_digest(path) == digest
     except OSError:
@@ -358,9 +377,9 @@ def objections(common: CommonSection, certificates: Sequence[WantedCertificate])
     """Yield all objections to a configuration."""
     for steps, command in _commands(common, certificates):
         if found := command.shell_syntax:
-            yield steps, f"has {found}, {FOR_A_SHELL}"
+            yield steps, f"contains {found}, {FOR_A_SHELL}"
         if found := command.typographic:
-            yield steps, f"has '{found}', which programs don't take for a quote or a dash: type it again"
+            yield steps, f"contains the typographic character '{found}': replace it with a plain ASCII quote or hyphen"
     for index, one in enumerate(certificates):
         for key, value in attrs.asdict(one).items():
             if isinstance(value, str) and holds_private_key(value):
@@ -386,8 +405,9 @@ def objections_to_deliveries(
             places = places_of(destinations[name])
             first = [taken.setdefault(place, one.identity) for place in places.values()]
             if other := next((it for it in first if it != one.identity), ""):
-                what = f"{other} and {one.identity} replace each other at '{name}'"
-                yield ("certificate", index, "destinations"), f"{what}: each {' and '.join(places)} has room for one"
+                what = f"{other} and {one.identity} overwrite each other at the destination '{name}'"
+                remedy = f"give each certificate its own destination with a different {' and '.join(places)}"
+                yield ("certificate", index, "destinations"), f"{what}: {remedy}"
 
 
 def _commands(common: CommonSection, certificates: Sequence[WantedCertificate]) -> Iterator[tuple[Steps, Command]]:
@@ -412,7 +432,13 @@ def notices(common: CommonSection, certificates: Sequence[WantedCertificate]) ->
     files = [str(path) for one in wildcards for path in paths_of(common, one).every()]
     for steps, command in _commands(common, certificates):
         if path := next(filter(command.expands, files), ""):
-            yield steps, f"has {path}, which a shell takes for a pattern that fits other files, too: single-quote it"
+            yield (
+                steps,
+                (
+                    f"contains {path}, which the shell expands as a pattern that can match other files: put the path "
+                    "in single quotes"
+                ),
+            )
     mode, told = common.certificate_dir_perm, set()
     # For folders, certificates differ in nothing but these; the first of each kind is enough.
     kinds = {(one.owner, one.group, "" if one.name else one.issuer): one for one in reversed(certificates)}
@@ -421,12 +447,18 @@ def notices(common: CommonSection, certificates: Sequence[WantedCertificate]) ->
         with suppress(OSError):
             told |= {str(folder) for folder in differing_folders(paths, mode) if not folder.ours}
             if (one.owner or one.group) and (closed := _closed(paths, one, mode)):
-                hint = "'certificate_dir_perm: 0711' in 'common' opens the folders that the agent creates"
+                hint = (
+                    "set 'certificate_dir_perm: 0711' in 'common', or, if the agent did not create that directory, "
+                    "change its mode"
+                )
                 steps = ("certificate", certificates.index(one), "owner" if one.owner else "group")
-                yield steps, f"can't pass through {closed}: {hint}"
+                yield steps, f"can't read the certificate's files without access to the directory {closed}: {hint}"
     for folder in sorted(told):
-        remedy = "change that, or this setting if others use the folder"
-        yield ("common", "certificate_dir_perm"), f"{folder}, and the agent did not create it: {remedy}"
+        remedy = "run chmod on the directory, or change this setting"
+        yield (
+            ("common", "certificate_dir_perm"),
+            (f"{folder}. The agent did not create that directory and leaves its mode unchanged: {remedy}"),
+        )
 
 
 def _closed(paths: Paths, wanted: WantedCertificate, mode: int | None) -> Path | None:
@@ -446,19 +478,28 @@ def _names(common: CommonSection, folder: Path, certificates: Sequence[WantedCer
     if trouble := unexpanded(folder):
         yield ("common", "certificate_dir"), trouble
     if common.certificate_dir_perm is not None and common.certificate_dir_perm & OWNER_MAY != OWNER_MAY:
-        why = "is a mode for files: nobody could use such a folder, unlike one with 0700"
+        why = "does not give the owner full access, which makes the directory unusable: use a mode such as 0700 or 0711"
         yield ("common", "certificate_dir_perm"), why
     for key in _EXTENSIONS:
         ending: str = getattr(common, key)
         if ending[0].isalnum():
-            yield ("common", key), f"must begin with a dot, '.{ending}': it follows the name immediately"
+            yield (
+                ("common", key),
+                (f"must begin with a dot, as in '.{ending}', because it is appended directly to the file name"),
+            )
     places = {one.identity: index for index, one in enumerate(certificates)}
     for identity, why in clashes(common, places).items():
         yield ("certificate", places[identity]), why
     possible = paths_of(common, "any").formats
     for index, one in enumerate(certificates):
         for kind in filterfalse(possible.__contains__, one.formats):
-            yield ("certificate", index, "formats"), f"'{kind}' has a file name that a file extension in 'common' gives"
+            yield (
+                ("certificate", index, "formats"),
+                (
+                    f"'{kind}' would overwrite the certificate, key or CA file, which has the same extension: change "
+                    "the certificate_*_ext setting in 'common'"
+                ),
+            )
 
 
 def _accounts(certificates: Sequence[WantedCertificate]) -> Iterator[Problem]:
@@ -483,7 +524,7 @@ def kept_by_containers(folder: Path) -> Mapping[str, str]:
                 found.update(_MOUNTED.findall((process / "mountinfo").read_text("utf-8", "replace")))
                 seen.add(view)
     current = {name: store / name / CURRENT for name, _ in found}
-    what = "a container has mounted a file of {}, and still has an earlier version"
+    what = "a container has mounted a single file of {}, and still sees an earlier version"
     remedy = "set 'certificate_plain_files: true' in 'common', wait for a run, and restart the container"
     return {
         (identity := name.removesuffix(".d")): f"{what.format(identity)}: {remedy}"

@@ -10,6 +10,7 @@ import enum
 import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -150,8 +151,10 @@ class CommonSection:
     certificate_timeout: readers.Timeout = 270.0  # seconds for a request that waits for the CA
     # Issuers whose own CA services here shall know (docs/client-certificates.md).
     trust: Annotated[tuple[str, ...], _issuers] = ()
-    look: bool = True  # find out which services on this host show which certificate
-    reload: bool = False  # reload those that still show an old one, if systemd can
+    look: bool = True  # the earlier name of the next two settings, and their default
+    verify: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # check what the services of this host serve
+    discover: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # report unmanaged certificates
+    reload: bool = False  # reload services that still serve an old certificate, if systemd can
     cmd_enabled: bool = False
     cmd_shell: bool = False  # run commands with /bin/sh instead of as an argument list
     pre_cmd_run: str = ""
@@ -265,7 +268,7 @@ def _like_a_host(value: Any) -> str:
     try:
         check_host(readers.filled(value))
     except InvalidRequest:
-        raise ValueError("must have only letters, digits and the characters '.', '_', ':', '-'") from None
+        raise ValueError("may only contain letters, digits and the characters '.', '_', ':', '-'") from None
     return str(value)
 
 
@@ -307,7 +310,7 @@ register(
     {
         "domain": "the main domain name of the certificate",
         "issuer": "the name of an issuer on the server",
-        "program": "the program that delivers: the name of one that is shipped, or a path",
+        "program": "the name of a built-in deployment program such as ssh, or the absolute path of your own program",
     },
     attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent makes its CSRs itself
 )

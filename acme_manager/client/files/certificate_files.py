@@ -130,7 +130,7 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                     mode = secret if one in HOLD_A_KEY else plain
                     files.append(NewFile(public=public, content=make(one, parts, wanted, at), mode=mode))
         except ValueError as error:
-            raise InstallRefused(f"a file format can't be created: {error}") from error
+            raise InstallRefused(f"a file in one of the certificate's 'formats' can't be created: {error}") from error
         with changing(paths, folder_mode=common.certificate_dir_perm):  # which waits for others
             if before not in {None, parts.certificate} and self.installed().certificate == parts.certificate:
                 return ()
@@ -159,7 +159,11 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         try:
             asked.ids()
         except LookupError as error:
-            _log.warning("the files keep their owner and group", certificate=self.identity, err=str(error))
+            _log.warning(
+                "the configured owner or group does not exist, so the files keep their current owner and group",
+                certificate=self.identity,
+                err=str(error),
+            )
             return Ownership()
         return asked
 
@@ -282,13 +286,13 @@ def _untidy(common: CommonSection, paths: Paths, wanted: WantedCertificate | Non
         if wanted is not None and _is_current(paths, path):
             with suppress(OSError, ValueError):
                 if one not in wanted.formats and not _is_needed(paths, path):
-                    yield f"{path.name} is no longer configured"
+                    yield f"{path.name} is no longer listed in 'formats'"
                 elif differs := difference(one, path.read_bytes(), wanted, certificate):
-                    yield f"{path.name} has another {differs}"
+                    yield f"{path.name} does not have the expected {differs}"
     if wanted is not None and wanted.key_format and _is_current(paths, paths.key):
         with suppress(OSError, ValueError):
             if key_format(paths.key.read_text()) is not wanted.key_format:
-                yield f"{paths.key.name} has another format"
+                yield f"{paths.key.name} is not in the configured 'key_format'"
     ownership = Ownership(owner=wanted.owner, group=wanted.group) if wanted is not None else Ownership()
     for path, mode in modes.items() if keeps_rights(paths) else ():
         if not is_anothers(paths, path):
@@ -298,14 +302,14 @@ def _untidy(common: CommonSection, paths: Paths, wanted: WantedCertificate | Non
 
 def _misplaced(common: CommonSection, paths: Paths) -> Iterator[str]:
     if is_interrupted(paths):
-        yield "its installation was interrupted"
+        yield "the last installation of the files was interrupted"
     elif source(paths, paths.key) != paths.key:
-        yield f"the name of its key must be {paths.key.name}"
+        yield f"the key file must be renamed to {paths.key.name}"
     if _is_current(paths, paths.certificate):
         if keeps_rights(paths):
             yield from (str(one) for one in differing_folders(paths, common.certificate_dir_perm) if one.ours)
         if paths.certificate.is_symlink() is paths.plain:
-            yield f"{paths.certificate.name} must be a {'plain file' if paths.plain else 'link'}"
+            yield f"{paths.certificate.name} must be a {'plain file' if paths.plain else 'symbolic link'}"
 
 
 def _wrong_rights(name: str, found: FileRights, mode: int | None, asked: Ownership) -> Iterator[str]:

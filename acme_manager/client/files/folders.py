@@ -207,7 +207,9 @@ def _lock(descriptor: int, folder: Path) -> None:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             if time.monotonic() > until:
-                raise TimeoutError(errno.ETIMEDOUT, "another agent keeps the folder locked", str(folder)) from None
+                raise TimeoutError(
+                    errno.ETIMEDOUT, "another agent process keeps the directory locked", str(folder)
+                ) from None
             time.sleep(_LOOK)
         except OSError:  # some network file systems can't lock a folder: there, only one agent may use it
             return

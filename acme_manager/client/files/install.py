@@ -51,10 +51,14 @@ _NEW_FILE, _OTHERS_READ = 0o600, 0o004
 _VERSION = 0o755  # the mode of its folder: the files in it have modes of their own
 _ROOM = 64 * 1024  # bytes, more than a version needs
 _WOULD_BE_SHUT_OUT = (
-    "the owner or group of the present file could not read a new one: the agent is not root, and there are no ACLs"
+    "the file's owner or group would lose read access to the new version, because the agent is not root and the file "
+    "system has no ACLs. Run the agent as root, or enable ACLs"
 )
 
-_ONE_MODE = "gives every file the mode {:04o} instead of {:04o}: set it where it is mounted, not in 'common'"
+_ONE_MODE = (
+    "is on a file system that gives every file the mode {:04o} instead of {:04o}: set the mode in the mount options, "
+    "and remove it from 'common'"
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -103,7 +107,9 @@ def rehearse(paths: Paths, ownership: Ownership, mode: int | None, *, folder_mod
         ids = ownership.ids()
         make_folders(paths, folder_mode)
         if folders := [public for public in paths.every() if public.is_dir()]:
-            raise InstallRefused(f"{folders[0]} is a folder")
+            raise InstallRefused(
+                f"{folders[0]} is a directory, but the agent has to write a file there: move or remove the directory"
+            )
         if not paths.plain:
             with locked(paths.versions):
                 require_links(paths.versions)
@@ -114,13 +120,20 @@ def rehearse(paths: Paths, ownership: Ownership, mode: int | None, *, folder_mod
                 os.fchown(file.fileno(), *ids)
             except OSError as error:
                 whom = ":".join(filter(None, (ownership.owner, ownership.group)))
-                raise InstallRefused(f"the agent can't give files to {whom}: {error.strerror}") from error
+                raise InstallRefused(
+                    f"the agent can't change the owner of the files to {whom}: {error.strerror}. Run the agent as "
+                    "root, or remove 'owner' and 'group' from the certificate"
+                ) from error
             os.fchmod(file.fileno(), _NEW_FILE if mode is None else mode)
             found = os.fstat(file.fileno()).st_mode & 0o777
             if mode is not None and found != mode:
                 raise InstallRefused(f"{paths.store.parent} {_ONE_MODE.format(found, mode)}")
             if mode is None and found & _OTHERS_READ:
-                _log.warning("everybody on this host can read the keys: mount it otherwise", folder=paths.store.parent)
+                _log.warning(
+                    "every user of this host can read the private keys: mount the file system with a stricter file "
+                    "mode",
+                    folder=paths.store.parent,
+                )
     except OSError as error:
         raise _refusal(paths, error) from error
     except LookupError as error:
@@ -180,9 +193,9 @@ def remove(paths: Paths) -> list[Path]:
 def _refusal(paths: Paths, error: OSError) -> InstallRefused:
     hint = ""
     if "*" in paths.certificate.name and error.errno in {errno.ENOENT, errno.EINVAL}:
-        hint = " (if '*' is not allowed in names there, give the certificate a 'name')"
+        hint = " (if the file system doesn't allow '*' in file names, give the certificate a 'name')"
     elif error.errno == errno.EBUSY and not paths.plain:
-        hint = " (if it is a mount of its own, set 'certificate_plain_files: true' in 'common')"
+        hint = " (if this file is a mount point, set 'certificate_plain_files: true' in 'common')"
     return InstallRefused(f"{error.filename2 or error.filename or paths.versions}: {error.strerror}{hint}")
 
 
@@ -406,8 +419,10 @@ def require_links(folder: Path) -> None:
     except OSError as error:
         if error.errno not in _NO_LINKS:
             raise
-        hint = "'certificate_plain_files: true' in 'common' installs files without links"
-        raise OSError(error.errno, f"links can't be created ({error.strerror}): {hint}", str(folder)) from error
+        hint = "set 'certificate_plain_files: true' in 'common' to install plain files"
+        raise OSError(
+            error.errno, f"symbolic links can't be created ({error.strerror}): {hint}", str(folder)
+        ) from error
     link.unlink()
 
 

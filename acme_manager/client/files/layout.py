@@ -52,7 +52,7 @@ def clashes(common: CommonSection, identities: Iterable[str]) -> Mapping[str, st
         for public in paths_of(common, identity).every():
             if (other := first.setdefault(public, identity)) != identity:
                 what = f"'{other}' and '{identity}' would both have a file '{public.name}'"
-                found[other] = found[identity] = f"{what}: the newer one needs another `name`"
+                found[other] = found[identity] = f"{what}: give the newer certificate a different `name`"
     return found
 
 

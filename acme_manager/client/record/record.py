@@ -149,7 +149,7 @@ def read_record(text: str, host: str = "") -> Notes:
         if document["version"] != VERSION:
             raise ValueError(f"version {document['version']} is not supported by this agent")
         if "certificates" not in document:
-            raise ValueError("it is not a record of this agent: it lists no certificates")
+            raise ValueError("the file is not a state file of this agent: it has no 'certificates' field")
         # Older versions of the agent write no commands, and ignore them.
         last = {"commands": {}, "deliveries": {}} | {key: document[key] for key in _OWN if key in document}
         hosts = {**document.get("hosts", {}), document.get("host", host): last}
@@ -164,7 +164,7 @@ def read_record(text: str, host: str = "") -> Notes:
     except ValueError:
         raise
     except Exception as error:
-        raise ValueError(f"it is not a record of this agent: {error}") from error
+        raise ValueError(f"the file is not a state file of this agent: {error}") from error
 
 
 def write_record(notes: Notes) -> str:
@@ -217,7 +217,7 @@ class Delivery:
 
     def begun(self, now: float) -> Delivery:
         """Return it for the time while a command runs. If the agent is stopped meanwhile, it stays like this."""
-        why = "the agent was stopped while the command ran"
+        why = "the agent was stopped while post_cmd_run was running"
         return attrs.evolve(self, tries=self.tries + 1, next_try=now + PAUSES.after(self.tries), why=why)
 
     def without(self, succeeded: frozenset[After], now: float) -> Delivery:
@@ -285,7 +285,10 @@ def looked(deliveries: Deliveries, shown: Mapping[str, str], others: Collection[
 
 _HELD_BACK = 86400.0  # seconds for people to look at the first failure
 _PASSING = 5  # tries after which the pause, of an hour, no longer grows for what may be busy
-UNSEEN = "its program says so, but without a 'check', nobody has looked"
+UNSEEN = (
+    "the destination's program reported success, but the result is not verified: add 'check: host:port' to the "
+    "destination"
+)
 
 
 class Stage(enum.StrEnum):
@@ -370,7 +373,10 @@ class Handover:
         A try that somebody wants before its time does not make the next pause longer.
         """
         early = self.tries and waits(self.next_try, now, PAUSES.most)
-        why, tries = "the agent was stopped while the program ran", self.tries if early else self.tries + 1
+        why, tries = (
+            ("the agent was stopped while the destination's program was running"),
+            self.tries if early else self.tries + 1,
+        )
         failed = attrs.evolve(self, stage=Stage.FAILED, why=why, tries=tries, halfway=True)
         return failed.not_verified("").paused(now)
 

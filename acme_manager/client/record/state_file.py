@@ -21,7 +21,7 @@ from acme_manager.domain.certificate import Certificate
 
 Change = Callable[[Notes], Notes]
 _log = structlog.get_logger(__name__)
-_ASIDE, _FAILED = ".unreadable", "the record can't be written"
+_ASIDE, _FAILED = ".unreadable", "the agent's state file can't be written"
 
 
 class StateFile:
@@ -112,5 +112,10 @@ async def open_state_file(common: CommonSection, unwritten: list[Change] | None 
         assert file is not None
         aside = file.with_name(file.name + _ASIDE)
         await trio.to_thread.run_sync(partial(file.replace, aside))
-        _log.warning("record unreadable, what it lists will never be deleted", moved_to=str(aside), err=str(error))
+        _log.warning(
+            "the agent's state file is unreadable and was moved aside; certificates that it listed will not be "
+            "deleted automatically",
+            moved_to=str(aside),
+            err=str(error),
+        )
     return state_file

@@ -53,7 +53,7 @@ def access(flags: ClientFlags, environ: Mapping[str, str]) -> Access:
     """Return the servers' URLs, the administrator's token and the TLS settings. Raises ConfigInvalid."""
     urls, (token, remedy) = _urls(flags, environ), _token(flags, environ)
     if flags.tls_pinned_key and any(url.startswith("http:") for url in urls):
-        raise _wrong(_PIN, "needs a server's address with https://: without TLS, nobody knows who answers")
+        raise _wrong(_PIN, "needs a server URL with https://, because the server's key can't be verified without TLS")
     return Access(
         urls=_reachable(urls, environ),
         token=token,
@@ -110,7 +110,7 @@ def _reachable(urls: tuple[str, ...], environ: Mapping[str, str]) -> tuple[str, 
 
 def _token(flags: ClientFlags, environ: Mapping[str, str]) -> tuple[str, str]:
     """Return the first token found in: flag, file, systemd's credential, variable; and what to do with a new one."""
-    restart = "put a new one there, and restart the agent if it runs"
+    restart = "replace the token there, and restart the agent if it is running"
     if flags.manager_token:
         token = _checked("-client.manager-token", "its value", flags.manager_token)
         return token, f"the token is from -client.manager-token: {restart}"
@@ -121,10 +121,15 @@ def _token(flags: ClientFlags, environ: Mapping[str, str]) -> tuple[str, str]:
     file = Path(flags.token_file)
     if flags.token_file and (not copied or (os.access(file, os.R_OK) and file.stat().st_size > 0)):
         token = _content("-client.token-file", file)
-        return token, f"the token is from {flags.token_file}: the next run uses what you write there"
+        return token, (
+            f"the token is read from {flags.token_file}: write a valid token to that file, and the next run uses it"
+        )
     if credential is not None and copied:
         token = _content("CREDENTIALS_DIRECTORY", credential)
-        return token, f"the token is systemd's copy of what the agent's unit names: {restart}"
+        return token, (
+            f"the token is from the systemd credential {CREDENTIAL}, whose file is set by LoadCredential= in the "
+            f"agent's unit: {restart}"
+        )
     if not environ.get("ACME_MANAGER_TOKEN", "").strip():
         raise _wrong(
             "-client.token-file",
@@ -152,8 +157,8 @@ def _checked(where: str, source: str, text: str) -> str:
     if plain.isascii() and plain.isprintable() and " " not in plain:
         return plain  # the server says what is wrong with it
     odd = next((one for one in token if not _BASE64.fullmatch(one)), "=")
-    what = "more than one token" if odd == "=" else f"the character U+{ord(odd):04X}, which no token has"
-    raise _wrong(where, f"{source} can't be used: it contains {what}")
+    what = "more than one token" if odd == "=" else f"the character U+{ord(odd):04X}, which is not valid in a token"
+    raise _wrong(where, f"{source} can't be used: it contains {what}. Copy the token again")
 
 
 def _tls(flags: ClientFlags) -> ssl.SSLContext:
@@ -203,7 +208,9 @@ def read_pins(text: str) -> Collection[str]:
     """Read one key or several, separated as in curl or by commas. Raises ValueError."""
     found = [one.removeprefix(PIN) for one in _BETWEEN.split(text.strip().strip("\"'")) if one]
     if not found or not all(map(_HASH.fullmatch, found)):
-        raise ValueError(f"must be {PIN} and a SHA-256 in base64, as `init` prints it on a server")
+        raise ValueError(
+            f"must be {PIN} followed by a SHA-256 hash in base64, as printed by `acme-manager-server init`"
+        )
     return frozenset(PIN + one for one in found)
 
 
@@ -217,8 +224,11 @@ def pinned_context(pins: Collection[str]) -> ssl.SSLContext:
             assert shown is not None, "a server shows a certificate in every handshake"
             key = pin_of(spki(x509.load_der_x509_certificate(shown)))
             if key not in pins:
-                error = ssl.SSLCertVerificationError("the server has another key")
-                error.verify_code, error.verify_message = WRONG_KEY, f"its key is {key}, and not the pinned one"
+                error = ssl.SSLCertVerificationError("the server's public key does not match the pinned key")
+                error.verify_code, error.verify_message = (
+                    WRONG_KEY,
+                    (f"the server's key is {key}, which is not the pinned key"),
+                )
                 raise error
 
     context = any_server()
@@ -254,7 +264,7 @@ class RenewedToken:
         try:
             new = await manager.renew_token()
         except (ManagerUnavailable, ManagerRefused) as error:
-            _log.warning("API token not renewed yet", err=str(error))
+            _log.warning("the API token could not be renewed, the next run retries", err=str(error))
             return
         if new != sent:
             self._unsaved[given] = (new,) if sent == given else (new, sent)
@@ -263,12 +273,15 @@ class RenewedToken:
         """Write what is not written yet, and return what is wrong with that."""
         for given, tokens in tuple(self._unsaved.items()):
             if folder is None:
-                return "the renewed API token is lost when the agent stops: set certificate_dir in 'common', to keep it"
+                return (
+                    "the renewed API token will be lost when the agent stops: set certificate_dir in 'common', where "
+                    "the agent stores the token"
+                )
             try:
                 _write(folder, given, tokens)
             except OSError as error:
                 why = f"{error.filename or folder}: {error.strerror}"
-                return f"the renewed API token is lost when the agent stops, since it can't be written: {why}"
+                return f"the renewed API token will be lost when the agent stops, because it can't be saved: {why}"
             del self._unsaved[given]
             _log.info("API token renewed")
         return ""
@@ -320,9 +333,11 @@ def note_nodes(folder: Path | None, manager: Manager) -> None:
     try:
         make_folder(folder, None)
         write_whole(folder / NODES, json.dumps({"of": manager.configured, "nodes": manager.nodes}))
-        _log.info("addresses of the server's nodes noted", nodes=manager.nodes)
+        _log.info("saved the URLs of the cluster's nodes for failover", nodes=manager.nodes)
     except OSError as error:  # the next run tries again
-        _log.warning("addresses of the server's nodes not noted", err=str(error))
+        _log.warning(
+            "the URLs of the cluster's nodes could not be saved for failover, the next run retries", err=str(error)
+        )
 
 
 def _nodes_of(folder: Path | None, configured: str) -> tuple[str, ...]:

@@ -125,7 +125,10 @@ class Manager:
                 trouble = why_none(url, error, self._access)
                 continue
             if response.status_code == httpx.codes.NOT_FOUND:
-                advice = f"upgrade the server first; a proxy in front of it must pass {UPGRADE_SCRIPT_PATH}"
+                advice = (
+                    "upgrade the server first. If it is behind a reverse proxy, the proxy must forward "
+                    f"{UPGRADE_SCRIPT_PATH}"
+                )
                 raise ManagerRefused(f"{_public(url)} offers no upgrade of the agent: {advice}", response.status_code)
             if response.is_success and response.headers.get("Content-Type", "").startswith("text/plain"):
                 return response.text
@@ -455,7 +458,7 @@ def params_of(certificate: WantedCertificate | Certificate, **others: Any) -> di
 
 WRONG_KEY = -1  # the `verify_code` of our own error
 _API = "/api/v1"
-_WRONG_PLACE = "is -client.manager-url the address of the server's API?"
+_WRONG_PLACE = "check that -client.manager-url is the URL of the server's API"
 
 
 def why_none(server: str, error: httpx.HTTPError, access: Access | None = None) -> str:
@@ -463,31 +466,35 @@ def why_none(server: str, error: httpx.HTTPError, access: Access | None = None) 
     said = " in time" if isinstance(error, httpx.TimeoutException) else f": {str(error) or type(error).__name__}"
     # A proxy that is known tells of it itself.
     if isinstance(error, httpx.ConnectTimeout) or any(isinstance(one, socket.gaierror) for one in causes(error)):
-        way = f"{urlsplit(server).scheme}_proxy (for a service in /etc/default, and restart it)"
-        return f"{server} did not answer{said}; if only a proxy leads there, set {way}"
+        way = f"{urlsplit(server).scheme}_proxy (for the service: in /etc/default/acme-manager-client, then restart it)"
+        return f"{server} did not answer{said}; if this host needs a proxy to reach the server, set {way}"
     return f"{server} did not answer{said}{_remedy(error, access)}"
 
 
 def _remedy(error: httpx.HTTPError, access: Access | None) -> str:
     how = " for `setup`, and run it again" if access and access.for_setup else how_to_apply("acme-manager-client")
     if isinstance(error, httpx.ProxyError):
-        return "; the agent reads that variable when it starts"
+        return "; after changing the proxy variable, restart the agent"
     if str(error) == NEEDS_CERTIFICATE and access and access.client_certificate_file:
         return (
-            f"; it has refused {access.client_certificate_file}. Append the intermediate certificates to that file, "
-            "and check that their root is in the server's tls.client_ca_file"
+            f"; the server rejected the client certificate {access.client_certificate_file}. Append the intermediate "
+            "certificates to that file, and check that their root is in the server's tls.client_ca_file"
         )
     if str(error) == NEEDS_CERTIFICATE:
         return f"; set -client.tls-cert-file and -client.tls-key-file{how}"
     if (untrusted := distrust(error)) is None:
         return ""
     if untrusted.verify_code == WRONG_KEY:
-        return f"; if a proxy reads TLS, exempt the server; if it has a new one, change -client.tls-pinned-key{how}"
+        return (
+            "; if a proxy inspects TLS, exempt the server from inspection; if the server has a new key, change "
+            f"-client.tls-pinned-key{how}"
+        )
     return remedy_for(
         untrusted,
-        "; if the server made it itself, set -client.tls-pinned-key (for `setup`: -pinned-key) to tls_key in its log, "
-        f"else -client.tls-ca-file (to a file with its issuer's certificate){how}",
-        f"; use a name that it has in -client.manager-url{how}",
+        "; if the server's certificate is self-signed, set -client.tls-pinned-key (for `setup`: -pinned-key) to the "
+        "tls_key value in the server's log; otherwise set -client.tls-ca-file to a file with the certificate of the "
+        f"server's CA{how}",
+        f"; set -client.manager-url to a host name that the server's certificate covers{how}",
     )
 
 

@@ -73,9 +73,17 @@ class Reporter:
             await manager.report(told.report_to_json(report))
         except ManagerRefused as error:
             if error.status != httpx.codes.NOT_FOUND:  # the server does not support reports
-                _log.warning("report refused", err=str(error), told="silent")
+                _log.warning(
+                    "the server rejected this host's status report, so the Hosts page may be out of date",
+                    err=str(error),
+                    told="silent",
+                )
         except AcmeManagerError as error:  # the next run retries
-            _log.warning("report not sent", err=str(error), told="silent")
+            _log.warning(
+                "this host's status report could not be sent to the server, the next run retries",
+                err=str(error),
+                told="silent",
+            )
             return
         self._sent[report.host] = report.facts, now + _AGAIN
 
@@ -88,7 +96,7 @@ class Reporter:
         try:
             await manager.tell_found({"by": AGENT.format(this_host()), "complete": True, "found": found})
         except AcmeManagerError as error:  # the server may be older
-            _log.debug("certificates of others not reported", err=str(error))
+            _log.debug("discovered certificates could not be reported to the server", err=str(error))
             pause = _AGAIN
         self._found = found, now + pause
 

@@ -46,12 +46,12 @@ async def test_a_certificate_is_revoked_once_neither_the_original_nor_the_clone_
         second = installed()
         assert await site.ca.status(first) == "Valid"
         assert (await run_on("original", WWW), installed()) == ("", second)
-        assert "clone lists it, too, and the server's has got another san" in await run_on("original", WWW)
+        assert "clone lists the same certificate, and san on the server now differs" in await run_on("original", WWW)
         assert (await run_on("clone", OTHER), installed()) == ("", second)
         assert await site.ca.status(first) == "Revoked"
 
         # Removed from the clone, then from the original.
-        assert "that of original lists it" in await run_on("clone")
+        assert "the host original still lists it" in await run_on("clone")
         assert await run_on("original", OTHER) == ""
         assert await site.ca.status(second) == "Valid"
         assert await run_on("original") == ""

@@ -25,13 +25,13 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
 ) -> None:
     told, deaf, port = tmp_path / "told", tmp_path / "deaf", free_port()
     wanted = {"domain": "www.example.com", "issuer": "ca", "check": f"{LOOPBACK}:{port}"}
-    host.configure({**wanted, "check": ""}, look=False)
+    host.configure({**wanted, "check": ""}, verify=False)
     await host.run()
     files = host.certificates / NAME
     block = f"listen {LOOPBACK}:{port} ssl; ssl_certificate {files}.crt; ssl_certificate_key {files}.key;"
     async with nginx(tmp_path, {"www.example.com": block}):
         command = f"sh -c 'echo x >> {told}; test -e {deaf} || kill -HUP $(cat {tmp_path}/*/pid)'"
-        host.configure(wanted, look=False, cmd_enabled=True, post_cmd_run=command)
+        host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=command)
         host.server.renew_by_itself(NAME)
         deaf.touch()
         monkeypatch.setattr("acme_manager.client.checks.verifier.RELOAD", 0.0)
@@ -43,8 +43,8 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
         assert tries == [1, 2, 2, 3, 3, 3, 3, 4]
         assert "serves a different certificate" in outcome.problems[0]
         served = host.server.reports[-1]["certificates"][0]["served"]
-        assert "whether its settings name the new file" in served["why"]
-        assert served["why"].endswith("its command runs again after 01:00 UTC")
+        assert "its configuration uses the new file" in served["why"]
+        assert served["why"].endswith("post_cmd_run is retried after 01:00 UTC")
         deaf.unlink()
         monkeypatch.setattr("acme_manager.client.checks.verifier.RELOAD", PATIENCE)
         assert (await host.run(forced=True)).code == OK
@@ -74,7 +74,7 @@ async def test_a_proxy_that_its_successor_has_not_ended_is_found_out_and_the_com
     wanted = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined"], "check": f"{LOOPBACK}:{port}"}
     restart = f"echo x >> {told}; test $(wc -l < {told}) = 3 && kill $(cat {pids}); {start}"
     try:
-        host.configure(wanted, look=False, cmd_enabled=True, post_cmd_run=f"sh -c '{restart}'")
+        host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=f"sh -c '{restart}'")
         assert (await host.run()).code == OK
         host.server.renew_by_itself(NAME)
         assert INCOMPLETE in [(await host.run()).code for _ in range(20)]

@@ -126,7 +126,9 @@ async def test_ssh_replaces_files_runs_a_command_and_says_what_is_in_the_way(tmp
         for path, text in ((cert, certificate("nas.example.test")["fullchain"]), (key, "")):  # after an update there
             before = path.read_text()
             path.write_text(text)
-            assert (await ask(tmp_path, "ssh", "verify", said, **env))["error"] == f"{path} has something else"
+            assert (await ask(tmp_path, "ssh", "verify", said, **env))[
+                "error"
+            ] == f"{path} does not contain the delivered certificate"
             path.write_text(before)
         answer = await ask(tmp_path, "ssh", "deploy", said, **{**env, "COMMAND": "echo no such service; exit 3"})
         assert answer == {"error": "no such service", "cause": ""}
@@ -141,14 +143,14 @@ async def test_ssh_replaces_files_runs_a_command_and_says_what_is_in_the_way(tmp
         for path in (way["SSH_IDENTITY"], way["SSH_IDENTITY"] + ".pub"):  # KEY_PATH is not that of the log-in's key
             for action in ("preview", "deploy"):
                 answer = await ask(tmp_path, "ssh", action, said, **{**env, "KEY_PATH": path})
-                assert f"{path} has something else than a certificate" in answer["error"]
+                assert f"{path} is neither a certificate nor a TLS key" in answer["error"]
         answer = await ask(tmp_path, "ssh", "preview", said, **{**env, "SSH_IDENTITY": "/dev/null"})
         assert answer["cause"] == "credentials"
         answer = await ask(tmp_path, "ssh", "preview", said, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"})
-        assert (answer["cause"], "not in known_hosts: log in" in answer["error"]) == ("credentials", True)
+        assert (answer["cause"], "not in known_hosts: as the" in answer["error"]) == ("credentials", True)
         allowed = tmp_path / (way["SSH_IDENTITY"] + ".pub")
         allowed.write_text(f'command="internal-sftp" {allowed.read_text()}')  # as storage boxes do
-        assert "one in SSH_HOST who has a shell" in (await ask(tmp_path, "ssh", "preview", said, **env))["error"]
+        assert "SSH_HOST to a user who has a shell" in (await ask(tmp_path, "ssh", "preview", said, **env))["error"]
     assert (await ask(tmp_path, "ssh", "deploy", said, **env))["cause"] == "unavailable"
 
 
@@ -159,7 +161,7 @@ async def test_a_board_that_works_on_a_request_and_restarts_has_its_certificate_
         maker.issue_cert("127.0.0.1").configure_cert(board.context)
         env = {"REDFISH_URL": f"https://{board.at}", "REDFISH_USER": "acme", "REDFISH_PASSWORD": "secret"}
         env["REDFISH_CA_FILE"] = str(tmp_path / "maker.pem")
-        assert "another certificate" in (await ask(tmp_path, "redfish", "verify", first, **env))["error"]
+        assert "a different certificate" in (await ask(tmp_path, "redfish", "verify", first, **env))["error"]
         assert await ask(tmp_path, "redfish", "deploy", first, **env) == {}
         assert (await ask(tmp_path, "redfish", "verify", first, **env), board.replaced) == ({}, 1)
         answer = await ask(tmp_path, "redfish", "deploy", {**second, "key": first["key"]}, **env)
@@ -182,7 +184,7 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
         assert await ask(tmp_path, acm, "deploy", first, **env) == {}
         assert await ask(tmp_path, acm, "verify", first, **env) == {}
         second = {**second, "domain": "shop.example.test", "names": ["shop.example.test", "www.example.test"]}
-        assert "is another certificate" in (await ask(tmp_path, acm, "verify", second, **env))["error"]
+        assert "a different certificate" in (await ask(tmp_path, acm, "verify", second, **env))["error"]
         arn = (await ask(tmp_path, acm, "preview", second, **env))["would"].split()[2].rstrip(",")
         assert await ask(tmp_path, acm, "deploy", second, **env) == {}
         env["ACM_ARN"] = arn  # moto forgets the tags of what it replaces, unlike the real one
@@ -237,7 +239,7 @@ async def test_a_secret_in_kubernetes_is_written_without_a_copy_of_the_key(tmp_p
     assert not kept.exists()
     assert await ask(tmp_path, "kubernetes", "deploy", first, **env) == {}
     assert await ask(tmp_path, "kubernetes", "verify", first, **env) == {}
-    assert "another certificate" in (await ask(tmp_path, "kubernetes", "verify", second, **env))["error"]
+    assert "a different certificate" in (await ask(tmp_path, "kubernetes", "verify", second, **env))["error"]
     for config, cause in (("wrong", "credentials"), ("away", "unavailable")):
         answer = await ask(tmp_path, "kubernetes", "deploy", second, **{**env, "KUBECONFIG": config})
         assert answer["cause"] == cause
@@ -307,11 +309,11 @@ async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device
         answer = await ask(tmp_path, "acmesh", "deploy", other, **env)
         assert (answer["cause"], heard) == ("credentials", [])
         assert "not trusted" in answer["error"]
-        assert answer["error"].endswith("until the first delivery, HTTPS_INSECURE to 1")
+        assert answer["error"].endswith("HTTPS_INSECURE to 1 until the first delivery has succeeded")
         assert await ask(tmp_path, "acmesh", "deploy", other, **env, HTTPS_INSECURE="1") == {}
         assert other["key"].encode() in heard.pop()
         assert await ask(tmp_path, "acmesh", "deploy", said, **env) == {}
-        why = "the device answered with HTTP 401: it refuses the password or token"
+        why = "the device answered with HTTP 401: check the user name, password or token"
         for password, error in {
             "wrong": "shelf failed with exit code 1: could not authenticate: no",
             "old": why,

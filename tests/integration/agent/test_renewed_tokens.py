@@ -120,7 +120,7 @@ async def test_a_host_goes_on_for_years_with_the_token_that_it_was_given_once(tm
             async with now.node.anonymous(**AS_ADMINISTRATOR) as admin:
                 (await admin.delete(f"/api/v1/token/{now.id}")).raise_for_status()
             ran = await now.agent.run("-client.once", f"-client.token-file={now.token_file}")
-            assert f"the token is from {now.token_file}: the next run uses what you write there" in ran.stdout.decode()
+            assert f"the token is read from {now.token_file}: write a valid token to that file" in ran.stdout.decode()
         with case("a new one"):
             now.token_file.unlink()
             now.token_file.write_text(now.node.token)

@@ -101,7 +101,7 @@ async def test_a_host_gets_keeps_changes_and_gives_up_its_certificates(tmp_path:
         assert (await client.put("/api/v1/certificate", json=revoking)).is_success
         agent.configure(rolling, post_cmd_run="false")
         ran = await agent.run("-client.once")
-        assert b"not rolled back, as the previous version is revoked" in ran.stdout
+        assert b"not rolled back, because the previous version is revoked" in ran.stdout
         third = serial(agent)
         assert f"{third:x}" == present["serial"].lstrip("0")
 
@@ -173,12 +173,14 @@ async def test_a_service_follows_its_configuration_and_signals_and_ends_in_order
             assert "acme_manager_certificate_expiry{" in shown
             assert "acme_manager_client_build_info{" in shown
             status = await agent.run("status")
-            assert (status.returncode, b"none is due" in status.stdout) == (OK, False), status.stdout
+            assert (status.returncode, b"no further run is scheduled" in status.stdout) == (OK, False), status.stdout
             await service.stop()
             assert service.returncode == 0
             assert site.node.token not in service.log()
             status = await agent.run("status")
-            assert (status.returncode, b"none is due" in status.stdout) == (INCOMPLETE, True), status.stdout
+            assert (status.returncode, b"no further run is scheduled" in status.stdout) == (INCOMPLETE, True), (
+                status.stdout
+            )
 
 
 async def test_a_command_that_was_killed_with_its_agent_runs_again(tmp_path: Path) -> None:

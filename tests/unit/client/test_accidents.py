@@ -14,7 +14,7 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.client.config.load import LastConfiguration, has_settled
-from acme_manager.client.run import INCOMPLETE, OK, UNREACHABLE, Runner
+from acme_manager.client.run import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, Runner
 from acme_manager.clock import SystemClock
 from acme_manager.errors import ConfigInvalid
 from tests.parts.program import PATIENCE
@@ -101,7 +101,7 @@ async def test_a_file_that_was_cut_off_between_two_certificates(host: Host) -> N
     await host.run()
     cut = GOOD.rstrip("\n")
     write(host, cut)
-    await keeps_everything(host, "its last line has lost its line break")
+    await keeps_everything(host, "its last line no longer ends with a line break")
     write(host, cut + "\n")
     assert (await host.run()).code == OK
     assert list(host.server.kept) == [WWW]
@@ -198,8 +198,8 @@ async def test_two_configurations_with_one_folder_leave_each_other_alone(host: H
     write(host, MORE)
     write(host, GOOD.replace("www", "two"), other.name)
     assert (await host.run()).code == OK
-    await keeps_everything(host, f"it belongs to {host.folder}/client-config.yml", config_path=str(other))
-    await keeps_everything(host, f"it belongs to {other}")
+    await keeps_everything(host, f"certificate belongs to {host.folder}/client-config.yml", config_path=str(other))
+    await keeps_everything(host, f"certificate belongs to {other}")
     assert sorted(host.server.kept) == [API, "ca/two.example.com", WWW]
     # With a folder of its own, the second one is of no concern any more.
     write(host, GOOD.replace("www", "two").replace("{folder}", str(host.folder / "two")), other.name)
@@ -224,7 +224,7 @@ async def test_what_two_configurations_list_stays_when_one_of_them_drops_it(host
         write(host, MORE, name)
     assert [(await host.run()).code, (await host.run(config_path=other)).code] == [OK, OK]
     write(host, GOOD)
-    await keeps_everything(host, f"it belongs to {other}")
+    await keeps_everything(host, f"certificate belongs to {other}")
     assert (await host.run(config_path=other)).code == OK
 
 
@@ -233,7 +233,9 @@ async def test_two_configurations_do_not_replace_each_others_certificate(host: H
     for name, san in (("client-config.yml", "a.example.com"), ("other.yml", "b.example.com")):
         write(host, GOOD + f"    san: {san}\n", name)
     assert (await host.run()).code == OK
-    await keeps_everything(host, f"would be lost, but {host.folder}/client-config.yml lists it, too", config_path=other)
+    await keeps_everything(
+        host, f"from the certificate and {host.folder}/client-config.yml lists the same", config_path=other
+    )
     assert (await host.run()).code == OK
     assert host.server.calls == ["create"]
 
@@ -245,9 +247,9 @@ async def test_a_configuration_that_was_moved_keeps_its_rights_and_a_copy_has_no
     write(host, MORE)
     await host.run()
     write(host, GOOD, after.name)
-    await keeps_everything(host, f"it belongs to {before}", config_path=str(after))
+    await keeps_everything(host, f"certificate belongs to {before}", config_path=str(after))
     before.unlink()
-    await keeps_everything(host, f"it was requested for {before}, which no longer exists", config_path=str(after))
+    await keeps_everything(host, f"by the configuration file {before}, which no longer exists", config_path=str(after))
     write(host, MORE, after.name)
     assert (await host.run(config_path=str(after))).code == OK
     write(host, GOOD, after.name)
@@ -273,13 +275,13 @@ async def test_after_a_change_of_the_folder_nothing_is_revoked_that_the_old_one_
     old = host.text(f"{WWW}.crt")
     write(host, text.replace("{folder}", str(host.folder / "elsewhere")))
     host.server.failing = True  # as a CA does that has seen too many orders of a host whose folder is emptied
-    assert "the CA is away; certificate_dir has no trace of it" in (await host.run()).problems[0]
+    assert "the CA is away; certificate_dir has no earlier version" in (await host.run()).problems[0]
     host.server.failing = False
     with capture_logs() as logs:
         assert (await host.run()).code == OK
-    assert ["certificate_dir has no trace of it" in one["reason"] for one in logs if one["log_level"] == "warning"] == [
-        True
-    ]
+    assert [
+        "certificate_dir has no earlier version" in one["reason"] for one in logs if one["log_level"] == "warning"
+    ] == [True]
     assert host.server.revoked == []
     assert host.text(f"{WWW}.crt") == old
 
@@ -345,7 +347,7 @@ async def test_a_file_that_is_written_in_two_steps_is_read_to_its_end(
         waiting.setattr(trio, "sleep", second_step)
         outcome = await host.run()
     assert outcome.code == INCOMPLETE
-    assert outcome.problems == ["1 steps were left to the next run: the configuration file is being changed"]
+    assert outcome.problems == ["1 step(s) postponed to the next run, because the configuration file is being changed"]
     assert (await host.run()).code == OK
     assert host.server.kept == before
 
@@ -402,7 +404,7 @@ async def test_an_agent_that_an_update_restarts_goes_on_though_somebody_has_spoi
     write(host, spoilt)
     renewed, host.clock.at = host.server.renew_by_itself(WWW), SystemClock().now()
     with nullcontext() if not spoilt else pytest.raises(ConfigInvalid):  # whoever has just written that sees it
-        assert (await restarted().run()).problems == ["the configuration file is empty, so nothing is looked after"]
+        assert (await restarted().run()).problems == [EMPTY_CONFIGURATION]
     host.clock.at += timedelta(hours=2)
-    assert "the last configuration stays in use" in (await restarted().run()).problems[0]
+    assert "the last valid configuration stays in use" in (await restarted().run()).problems[0]
     assert host.text(f"{WWW}.crt") == renewed.cert

@@ -178,7 +178,7 @@ def test_what_can_not_be_read_is_said_and_stops_nothing(tmp_path: Path) -> None:
     finding = find(tmp_path)
     assert len(finding.found) == 1
     assert {Path(one.partition(":")[0]).name for one in finding.troubles} == {"locked.key", "broken.crt"}
-    with pytest.raises(ImportRefused, match="is not a folder"):
+    with pytest.raises(ImportRefused, match="is not a directory"):
         find(tmp_path / "huge.pem")
 
 
@@ -215,7 +215,7 @@ def test_what_is_configured_is_installed_and_not_ordered_until_it_is_due(finding
         now = (NOW + timedelta(days=days)).timestamp()
         [step] = plan(Situation(config=config, server={}, disk={IDENTITY: disk}, record={IDENTITY: entry}, now=now))
         if step.action is StepKind.KEEP:
-            assert "valid until 2027-02-12; a new one will be ordered on 2027-01-" in step.reason
+            assert "valid until 2027-02-12; a new certificate will be ordered on 2027-01-" in step.reason
         return step.action
 
     assert planned(config, 49) is StepKind.KEEP
@@ -247,20 +247,21 @@ def test_a_saved_copy_of_what_the_server_has_is_its_certificate_again(finding: S
     assert one.entry is not None
     record = {IDENTITY: one.entry}
     [step] = plan(Situation(config=config, server={IDENTITY: there}, disk={IDENTITY: disk}, record=record, now=0.0))
-    assert (step.action, step.reason) == (StepKind.KEEP, "as on the server")
+    assert (step.action, step.reason) == (StepKind.KEEP, "up to date")
 
 
 def test_what_is_there_already_stays_as_it_is(finding: Search, config: ClientConfig) -> None:
     paths = paths_of(config.common, IDENTITY)
     there = Certificate(owner="web", issuer="ca", domain=NAMES[0], fingerprint=fingerprint(OLD))
     [one] = adopt(config, finding, NOW, taken={IDENTITY: there})
-    assert (one.entry, one.why) == (None, "the server has another one")
+    assert one.entry is None
+    assert one.why.startswith("the server already has a different certificate")
     [one] = adopt(config, finding, NOW + timedelta(days=61), taken={})
     assert "due for renewal" in one.why
     assert not paths.certificate.exists()
     write(paths.certificate.parent, {paths.certificate.name: OLD})
     [one] = adopt(config, finding, NOW, taken={})
-    assert "another is installed" in one.why
+    assert "a different certificate is already installed" in one.why
     assert paths.certificate.read_text() == OLD
     Path(one.why.rpartition(" rm ")[2]).unlink()  # as it advises
     [one] = adopt(config, finding, NOW, taken={})
@@ -392,7 +393,7 @@ async def test_a_key_of_another_type_does_not_change_without_notice(host: Host, 
     key = new_key("ec384")
     write(tmp_path / "other", {"cert.pem": leaf(key), "key.pem": key})
     _, text = await asked(host, tmp_path / "other")
-    assert text.endswith("the next one will have another key, ec256, unless you set 'key_type: ec384'")
+    assert "the next certificate will get a new ec256 key, unless you set 'key_type: ec384'" in text
     (wanted,) = host.config.certificates
     config = attrs.evolve(host.config, certificates=(attrs.evolve(wanted, key_type="ec384"),))
     _, text = await asked(attrs.evolve(host, config=config), tmp_path / "other")
@@ -402,9 +403,9 @@ async def test_a_key_of_another_type_does_not_change_without_notice(host: Host, 
 async def test_an_issuer_that_the_server_lacks_is_told_at_once(host: Host, tmp_path: Path) -> None:
     _, text = await asked(attrs.evolve(host, offered=("le", "other")), tmp_path / "letsencrypt")
     assert "ca/example.com not imported" in text
-    assert text.endswith("the server has no issuer 'ca' for it, only le, other")
+    assert text.endswith("the server has no issuer 'ca' for this token: set 'issuer' to one of le, other")
     _, text = await asked(attrs.evolve(host, config=ClientConfig()), tmp_path / "letsencrypt")
-    assert "with your issuer (ca, other), and run -import again:" in text
+    assert "with an issuer (ca, other), and run -import again:" in text
     code, text = await asked(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")  # it doesn't tell
     assert (code, "ca/example.com imported" in text) == (OK, True)
 
@@ -417,7 +418,7 @@ async def test_without_a_server_nothing_is_imported(host: Host, tmp_path: Path) 
 
 async def test_where_nobody_would_renew_it_nothing_is_imported(host: Host, tmp_path: Path) -> None:
     code, text = await asked(attrs.evolve(host, flags=ClientFlags(pull_only=True)), tmp_path / "letsencrypt")
-    assert (code, "request it on the server instead" in text) == (INVALID, True)
+    assert (code, "Request the certificates on the server instead" in text) == (INVALID, True)
     assert not host.state_file.record
 
 
@@ -427,7 +428,7 @@ async def test_what_stays_out_is_told(host: Host, tmp_path: Path) -> None:
         tmp_path,
     )
     assert "ca/example.com not imported" in text
-    assert "the server has another one" in text
+    assert "the server already has a different certificate" in text
     _, text = await asked(attrs.evolve(host, config=ClientConfig()), tmp_path / "letsencrypt")
     assert "issuer: CHANGE-ME" in text
     (tmp_path / "empty").mkdir()

@@ -76,7 +76,7 @@ async def test_systemd_learns_how_the_last_run_went(host: Host, tmp_path: Path) 
         told += systemd.told()
     assert told[:2] == [
         {"READY": "1", "STATUS": "the first run is in progress"},
-        {"STATUS": "last run: everything is in order"},
+        {"STATUS": "last run: no problems"},
     ]
     assert [next(iter(one)) for one in told[2:]] == ["RELOADING", "READY", "STOPPING"]
 

@@ -104,7 +104,7 @@ async def test_a_version_that_was_rolled_back(host: Host) -> None:
     host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
     assert (await host.run()).code == COMMAND_FAILED
     host.configure(rolling)
-    await incomplete(host, "rolled back because a command failed")
+    await incomplete(host, "rolled back because post_cmd_run failed")
 
 
 async def test_more_deletions_than_are_allowed_unless_none_are(host: Host) -> None:
@@ -131,7 +131,7 @@ async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(OTHER, STAYS, certificate_keyfile_no_generate=True)
-    await incomplete(host, "deletions held back until the other steps are done: 1")
+    await incomplete(host, "1 deletion(s) postponed until the steps for all other certificates have succeeded")
     assert NAME in host.server.kept
 
 
@@ -151,14 +151,14 @@ async def test_nothing_is_deleted_that_a_service_has_in_its_settings_or_shows(
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(STAYS)
-    await incomplete(host, f"{enabled} has its files: take them out there")
+    await incomplete(host, f"{enabled} still refers to its files: configure that service")
     assert host.counted("client_deletions_held_back") == 1
     available.write_text(f"# {line}ssl_certificate {host.certificates}/{NAME}.crt.pem;\n")
     leaf = Leaf.of(x509.load_pem_x509_certificate(host.text(f"{NAME}.crt").encode()))
     monkeypatch.setattr(services, "look", AsyncMock(return_value=leaf))
     with monkeypatch.context() as here:
         here.setattr(services, "listeners", lambda: [Listener(Service(), "caddy", "127.0.0.1", 443, frozenset())])
-        await incomplete(host, "caddy has its files: take them out there")
+        await incomplete(host, "caddy still serves the certificate: configure that service")
     assert (await host.run()).code == OK
     assert (NAME in host.server.kept, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
 
@@ -174,14 +174,14 @@ async def test_a_certificate_that_the_server_no_longer_shows_in_pull_mode(
     host.configure(WWW, STAYS, certificate_dir=str(puller))
     assert (await host.run(pull_only=True)).code == OK
     host.server.kept.clear()
-    await incomplete(host, "the server no longer shows it to this agent: it was deleted, or the token", pull_only=True)
+    await incomplete(host, "the server no longer lists the certificate for this agent: it was deleted", pull_only=True)
     await Subcommands(runner=host.runner(pull_only=True)).run("status", ())
-    assert "the server no longer shows it to this agent" in capsys.readouterr().out
+    assert "the server no longer lists the certificate for this agent" in capsys.readouterr().out
     host.configure(STAYS, certificate_dir=str(puller))
     assert (await host.run(pull_only=True)).code == OK
     (host.folder / "etc").mkdir()
     (host.folder / "etc/postfix").write_text(f"smtpd_tls_cert_file = {puller}/{NAME}.crt\n")
-    await incomplete(host, "etc/postfix has its files", pull_only=True)
+    await incomplete(host, "etc/postfix still refers to its files", pull_only=True)
 
 
 async def test_names_that_only_the_configuration_has_in_pull_mode_are_in_the_plan(host: Host) -> None:
@@ -191,4 +191,4 @@ async def test_names_that_only_the_configuration_has_in_pull_mode_are_in_the_pla
     assert (await host.run(pull_only=True)).code == OK
     async with host.runner(pull_only=True).view() as view:
         (step,) = view.steps
-    assert step.reason.startswith("as on the server, without new.example.com: ")
+    assert step.reason.startswith("up to date, but the certificate lacks new.example.com: ")

@@ -75,7 +75,8 @@ def test_a_failure_says_what_root_may_not_do_here() -> None:
     closed = 'mount --bind /etc /etc; mount -o remount,bind,ro /etc; exec setpriv --bounding-set=-setuid "$@"'
     confined = ["unshare", "--mount", "sh", "-ec", closed, "sh", sys.executable, "-c", there]
     said = subprocess.run(confined, capture_output=True, text=True, timeout=60, check=True).stdout
-    assert "exited with code 1 (unlike in a shell, it can't change its user or write to /etc: " in said
+    assert "exited with code 1 (the agent's systemd unit or container doesn't allow" in said
+    assert "commands to switch users or write to /etc)" in said
 
 
 async def test_all_that_it_has_started_ends_with_its_time(
@@ -95,7 +96,7 @@ async def test_all_that_it_has_started_ends_with_its_time(
 
     async with background(let_time_pass):
         said = await run(f"sleep 10000 & echo $! > {file}; wait", patience=1000, shell=True)
-    assert said.startswith("'sleep … & echo … ; wait' was terminated after 1000 s")
+    assert said.startswith("'sleep … & echo … ; wait' timed out and was terminated after 1000 s")
     with trio.fail_after(60):
         while _runs(int(file.read_text())):  # noqa: ASYNC110 the same
             await trio.sleep(0.01)
@@ -166,8 +167,8 @@ async def test_a_pattern_is_for_the_program_unless_a_shell_would_find_files(tmp_
     assert await run(f"touch {tmp_path}/one*.pem") == ""
     assert (tmp_path / "one*.pem").exists()
     refused = await run(f"touch {tmp_path}/two {tmp_path}/*.pem")
-    assert refused.startswith("'touch' was not run: it has '*', which only a shell understands")
-    assert refused.endswith("or single-quote that word for the program")
+    assert refused.startswith("'touch' was not run: the command contains '*', which only a shell understands")
+    assert refused.endswith("or put the word in single quotes to pass it literally")
     assert not (tmp_path / "two").exists()
 
 

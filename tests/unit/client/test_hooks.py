@@ -45,7 +45,9 @@ async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) ->
     assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
     (undone,) = host.server.reports[-1]["undone"]
     failed = "'sh -c echo … ; test …' exited with code 1"
-    assert undone.startswith(f"{NAME}: services may still have an earlier version, as {failed}: ")
+    assert undone.startswith(
+        f"{NAME}: services may still use an earlier version of the certificate, because {failed}: "
+    )
     host.server.away = True
     assert (await host.run()).code == UNREACHABLE
     host.server.away = False
@@ -261,7 +263,10 @@ async def test_a_command_that_ends_the_agent_is_not_repeated_at_once_and_later_a
         host.clock.at += timedelta(minutes=minutes - 1)
         outcome = await host.run()
         assert outcome.code == INCOMPLETE
-        assert "the agent was stopped while the command ran; its command runs again after 00:" in outcome.problems[0]
+        assert (
+            "the agent was stopped while post_cmd_run was running; post_cmd_run is retried after 00:"
+            in outcome.problems[0]
+        )
         host.clock.at += timedelta(minutes=1)
     assert told.read_text() == f"{NAME}\n" * 3
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))

@@ -137,7 +137,7 @@ async def test_an_address_that_is_taken_is_told_and_tried_again(
     with trio.fail_after(_AGAIN + PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve_metrics, ClientFlags(listen_address=f"127.0.0.1:{port}"), registry, in_flight)
-            while "metrics are not served" not in capsys.readouterr().out:  # noqa: ASYNC110 a log has no events
+            while "endpoint can't be started" not in capsys.readouterr().out:  # noqa: ASYNC110 a log has no events
                 await trio.sleep(0.01)
             await taken.aclose()
             forward_clock.jump(_AGAIN)

@@ -116,6 +116,6 @@ async def test_nothing_is_deleted_while_its_users_are_unknown(host: Host, monkey
         broken.setattr(services, "listeners", crash)
         result = await host.run()
     assert (result.code, NAME in host.server.kept) == (INCOMPLETE, True)
-    assert "a service may still use it" in result.problems[0]
+    assert "a service may still use the certificate" in result.problems[0]
     assert (await host.run()).code == OK
     assert NAME not in host.server.kept

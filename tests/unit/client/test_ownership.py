@@ -89,11 +89,12 @@ async def test_a_certificate_of_the_go_program_is_ours_even_if_it_was_renewed_in
     [
         (
             {this_host(): "f", "web1": "f"},
-            f"that of web1 lists it: if this host was web1, run: acme-manager-client delete {NAME}; if not, "
-            "have services here use other files, then delete .acme-manager-client.json in certificate_dir",
+            f"web1 still lists it: if this host was renamed from web1, run: acme-manager-client delete {NAME}; "
+            "otherwise, switch this host's services to other files, "
+            "then delete .acme-manager-client.json in certificate_dir",
         ),
-        (ManagerRefused("the token lacks the scope 'read'", 403), "not known whether another host lists it: the token"),
-        (ManagerUnavailable("no server answered"), "not known whether another host lists it: no server"),
+        (ManagerRefused("the token lacks the scope 'read'", 403), "not check whether another host uses it: the token"),
+        (ManagerUnavailable("no server answered"), "not check whether another host uses it: no server"),
     ],
 )
 async def test_what_another_host_may_list_stays_until_none_does(host: Host, others: Any, reason: str) -> None:
@@ -143,7 +144,7 @@ async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(
     host.server.kept[NAME] = theirs  # somebody has changed it on the server
     theirs = host.server.renew_by_itself(NAME)
     assert (await host.run()).code == OK
-    assert "web1 lists it, too, and the server's has got another san" in (await host.run()).problems[0]
+    assert "web1 lists the same certificate, and san on the server now differs" in (await host.run()).problems[0]
     assert host.server.kept[NAME].cert == theirs.cert == host.text(f"{NAME}.crt")
 
 
@@ -153,7 +154,7 @@ async def test_before_a_host_replaces_what_another_one_has_it_says_what_both_nee
     host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
     (host.certificates / f"{NAME}.key").unlink()
     (step,) = [one.step for one in (await host.run()).done]
-    assert "web1 has the old one, and can't use the new one without certificate_backup on both" in step.reason
+    assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
 
 
 @pytest.mark.parametrize("changed", [{"key_type": "ec384"}, {"labels": "host=web1"}, {"san": "api.example.com"}])
@@ -180,4 +181,4 @@ async def test_key_mismatch_names_the_host_that_has_replaced_the_key(host: Host)
         await one.run()
     host.server.others = {"second": "an earlier one", "third": host.server.kept[NAME].certificate.fingerprint}
     (problem,) = (await host.run()).problems
-    assert "as third requests it, too" in problem
+    assert "because third requests the same certificate" in problem

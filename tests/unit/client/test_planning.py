@@ -120,7 +120,7 @@ UNSURE = {"elsewhere": {NAME: Unknown("timed out")}}
 PULLED = {"pull": True}
 CLEANED = {**GONE, **NOT_THERE, **PULLED, "cleanup": True}
 SILENT = {"server": Unknown("timed out")}
-BY_HAND = f"if nothing uses it any more, also on other hosts, run: acme-manager-client delete {NAME}$"
+BY_HAND = f"if no service on any host uses the certificate any more, run: acme-manager-client delete {NAME}$"
 
 
 def beside(state: NeighbourState) -> Changes:
@@ -134,9 +134,9 @@ ORPHAN = beside(NeighbourState.GONE)
 @pytest.mark.parametrize(
     ("expected", "reason", "changes"),
     [
-        ("keep", "^as on the server$", {}),
+        ("keep", "^up to date$", {}),
         # It is not on the server.
-        ("create", "the server does not have it", NOT_THERE),
+        ("create", "does not exist on the server", NOT_THERE),
         ("create new_key", "", {**NOT_THERE, "disk": None}),
         ("create new_key", "", {**NOT_THERE, "disk": OTHER_KEY}),
         ("create new_key", "", {**NOT_THERE, "wanted": RENEW}),
@@ -148,7 +148,7 @@ ORPHAN = beside(NeighbourState.GONE)
         # It was imported, and is not due.
         ("keep", "^imported from /a.pem, valid until 2001-09-10; .* on 2001-09-09$", {**NOT_THERE, "entry": IMPORTED}),
         ("keep", "^imported", {**NOT_THERE, "entry": IMPORTED, "disk": OTHER_KEY}),
-        ("keep", "^as on the server$", {"entry": IMPORTED}),
+        ("keep", "^up to date$", {"entry": IMPORTED}),
         ("repair", "^0644$", {**NOT_THERE, "entry": IMPORTED, "disk": {"untidy": "0644"}}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"key_fits": False}}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"fingerprint": "e"}}),
@@ -172,11 +172,11 @@ ORPHAN = beside(NeighbourState.GONE)
         ("remake new_key", "^the server requires a new key$", {"present": {"new_key_wanted": True}}),
         ("change", "^renewal_days, labels changed$", {"wanted": {"labels": "a=b", "renewal_days": "20"}}),
         # Its key is elsewhere.
-        ("keep blocked", "its key would be lost", {"common": NO_FILES}),
-        ("keep", "installing files is disabled", {"common": {**NO_FILES, **BACKUP}}),
+        ("keep blocked", "its private key would be lost", {"common": NO_FILES}),
+        ("keep", "certificate_deploy is false", {"common": {**NO_FILES, **BACKUP}}),
         ("fetch", "key has not been backed up", {"common": {**NO_FILES, **BACKUP}, "disk": {"awaited": True}}),
-        ("keep", "its key is on the device", {"wanted": DEVICE, "disk": None}),
-        ("keep", "its key is on the device", {"wanted": DEVICE, "disk": None, "common": NO_FILES}),
+        ("keep", "private key is on the device", {"wanted": DEVICE, "disk": None}),
+        ("keep", "private key is on the device", {"wanted": DEVICE, "disk": None, "common": NO_FILES}),
         (
             "remake new_key",
             "older version than the device",
@@ -189,7 +189,7 @@ ORPHAN = beside(NeighbourState.GONE)
         ("keep", "", {"present": {"issued_at": 1}, "entry": {"issued_at": 2}}),
         # Its files are not as they should be.
         ("keep blocked", "can't be read: denied$", {"disk": {"chain": UNREADABLE, "trouble": "denied"}}),
-        ("fetch", "the certificate is missing", {"disk": {"certificate": MISSING}}),
+        ("fetch", "the certificate file is missing", {"disk": {"certificate": MISSING}}),
         ("fetch", "different version", {"disk": {"fingerprint": "e", "key_fits": False}}),
         ("remake new_key", "^the key is missing, and there is no backup$", LOST),
         ("restore", "^the key is missing$", {**LOST, "common": BACKUP}),
@@ -197,7 +197,7 @@ ORPHAN = beside(NeighbourState.GONE)
         ("remake", "^the key does not match the certificate, and", {"disk": {"key_fits": False}}),
         ("remake", "^the key does not match", {"disk": {"key_fits": False, "certificate": MISSING}}),
         ("remake new_key", "^the key does not match", {"disk": {"key_fits": False, **OTHER_KEY}}),
-        ("fetch", "^the chain is missing$", {"disk": {"chain": MISSING}}),
+        ("fetch", "^the chain file is missing$", {"disk": {"chain": MISSING}}),
         ("keep", "", {"disk": {"chain": MISSING}, "wanted": {"bundle": True}, "present": {"bundle": True}}),
         ("repair", "^jks, der must be created$", {"wanted": {"formats": (Format.JKS, Format.DER)}}),
         (
@@ -206,7 +206,7 @@ ORPHAN = beside(NeighbourState.GONE)
             {"disk": {"untidy": "0644", "formats": {Format.JKS}}, "wanted": {"formats": (Format.JKS,)}},
         ),
         # A backup has failed.
-        ("fetch", "it has not been backed up yet", UNSAVED),
+        ("fetch", "certificate has not been backed up yet", UNSAVED),
         ("keep", "", {"entry": {"unsaved": True}}),
         ("keep", "", {"backed_up": True}),
         ("keep", "", {"backed_up": True, "entry": None}),
@@ -214,7 +214,7 @@ ORPHAN = beside(NeighbourState.GONE)
         ("keep blocked", "", {**UNSAVED, "disk": {"key": UNREADABLE}}),
         ("keep", "", {**UNSAVED, **GONE, **PULLED}),
         # What the server has was rolled back.
-        ("keep blocked", "rolled back because a command", OLD),
+        ("keep blocked", "rolled back because post_cmd_run", OLD),
         ("keep blocked", "rolled back", {"entry": GIVEN_UP, **LOST, "common": BACKUP}),
         ("fetch", "^the installed version ends$", {**OLD, "unfit": {NAME: "ends"}}),
         ("fetch", "", {**OLD, "forced": True}),
@@ -242,54 +242,62 @@ ORPHAN = beside(NeighbourState.GONE)
         ("remake new_key spared", "", {"present": {"new_key_wanted": True}, **UNCLEAR, "common": REVOKES}),
         ("remake new_key", "", {"present": {"new_key_wanted": True}, **UNCLEAR}),
         ("restore", "", {**LOST, "common": {**REVOKES, **BACKUP}}),
-        ("keep blocked", "but /other.yml lists it, too$", {"present": ONE_MORE, **beside(NeighbourState.PRESENT)}),
+        (
+            "keep blocked",
+            "and /other.yml lists the same certificate$",
+            {"present": ONE_MORE, **beside(NeighbourState.PRESENT)},
+        ),
         ("remake final", "", {"present": ONE_MORE, **ORPHAN}),
         # Other hosts list it.
         ("remake", "^san changed$", {"wanted": ONE_MORE, "elsewhere": {NAME: {}}}),
         ("remake", "^san changed$", {"wanted": ONE_MORE, **UNSURE}),
         ("remake", "^san changed$", {"wanted": ONE_MORE, **SHARED}),
         ("remake final", "", {"present": ONE_MORE, **SHARED}),
-        ("keep blocked", "^b lists it, too, .* another san: ", {"present": ONE_MORE, **AS_BEFORE, **SHARED}),
+        ("keep blocked", "^the host b lists .*, and san on the server", {"present": ONE_MORE, **AS_BEFORE, **SHARED}),
         ("fetch", "different", {"present": {**ONE_MORE, "fingerprint": "g"}, **AS_BEFORE, **SHARED}),
-        ("keep", "^b lists it, too, .* labels: ", {"present": {"labels": "a=b"}, **AS_BEFORE, **SHARED}),
+        ("keep", "^the host b lists .*, and labels on the", {"present": {"labels": "a=b"}, **AS_BEFORE, **SHARED}),
         ("change", "^labels changed$", {"present": {"labels": "a=b"}, **AS_BEFORE, "elsewhere": {NAME: {}}}),
         (
             "remake new_key final",
-            "; b has the old one, and can't use the new one without certificate_backup on both$",
+            "; the host b uses the old certificate, .* certificate_backup is set on both hosts$",
             {"present": {**ONE_MORE, "new_key_wanted": True}, **SHARED},
         ),
         ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "common": BACKUP, **SHARED}),
         ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "elsewhere": {NAME: {"b": "e"}}}),
-        ("keep", "^as on the server$", {**SHARED, **IN_USE}),
+        ("keep", "^up to date$", {**SHARED, **IN_USE}),
         # The configuration does not list it.
-        ("delete final", "^it is no longer in the configuration$", GONE),
-        ("remove final", "and the server does not have it either$", {**GONE, **NOT_THERE}),
-        ("keep", "but it was not created by this agent$", {**GONE, "entry": {"ours": False}}),
+        ("delete final", "^the certificate is no longer in the configuration$", GONE),
+        ("remove final", "and not on the server either$", {**GONE, **NOT_THERE}),
+        ("keep", "because this agent did not create it$", {**GONE, "entry": {"ours": False}}),
         ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}}),
-        ("keep", "but it was not created", {**GONE, **beside(NeighbourState.MOVED)}),
-        ("keep blocked held", "^it belongs to /other.yml, which uses", {**GONE, **beside(NeighbourState.PRESENT)}),
-        ("keep blocked held", f"^it was requested for /other.yml, .*; {BY_HAND}", {**GONE, **ORPHAN}),
+        ("keep", "did not create it", {**GONE, **beside(NeighbourState.MOVED)}),
+        (
+            "keep blocked held",
+            "^the certificate belongs to /other.yml, which uses",
+            {**GONE, **beside(NeighbourState.PRESENT)},
+        ),
+        ("keep blocked held", f"configuration file /other.yml, .*; {BY_HAND}", {**GONE, **ORPHAN}),
         (
             "delete final",
             "",
             {**GONE, "neighbours": [Neighbour(path="/other.yml", state=NeighbourState.PRESENT, listed=frozenset())]},
         ),
-        ("keep blocked held", "^it is not in the configuration, but a typo$", {**GONE, **UNCLEAR}),
-        ("keep blocked held", f"^the configuration lists no certificates; {BY_HAND}", {**GONE, "alone": True}),
+        ("keep blocked held", "not in the configuration, but is kept because a typo$", {**GONE, **UNCLEAR}),
+        ("keep blocked held", f"lists no certificates at all; {BY_HAND}", {**GONE, "alone": True}),
         (
             "keep blocked held",
-            f"^the configuration lists 'shop' in its place; {BY_HAND}",
+            f"the configuration lists 'shop' in its place, .*; {BY_HAND}",
             {**GONE, "entry": {"replaced_by": "shop"}},
         ),
         (
             "keep blocked held",
-            "^it is no longer .*, but /nginx.conf has its files: take them out there$",
+            "^the certificate is no longer .*, but /nginx.conf has its files: take them out there$",
             {**GONE, **IN_USE},
         ),
-        ("keep blocked held", f"not known whether another host lists it: timed out; {BY_HAND}", {**GONE, **UNSURE}),
-        ("keep blocked held", "^it is no longer .*, but that of b lists it: if this host was b, ", {**GONE, **SHARED}),
-        ("keep blocked held", "^it is no longer .*, but that of b", {**GONE, **UNCLEAR, **SHARED}),
-        ("keep blocked held", "^it is not in .*, but a typo", {**GONE, **UNCLEAR, "elsewhere": {NAME: Unknown("")}}),
+        ("keep blocked held", f"whether another host uses it: timed out; {BY_HAND}", {**GONE, **UNSURE}),
+        ("keep blocked held", "no longer .*, but the host b still lists it: .* from b, ", {**GONE, **SHARED}),
+        ("keep blocked held", "no longer .*, but the host b", {**GONE, **UNCLEAR, **SHARED}),
+        ("keep blocked held", "is not in .* because a typo", {**GONE, **UNCLEAR, "elsewhere": {NAME: Unknown("")}}),
         ("delete final", "", {**GONE, "elsewhere": {NAME: {}}}),
         (
             "keep",
@@ -299,10 +307,10 @@ ORPHAN = beside(NeighbourState.GONE)
         ("keep", "but a typo", {**GONE, "max_deletions": 0, **UNCLEAR}),
         # Files are cleaned up.
         ("keep", "", {"cleanup": True}),
-        ("remove final", "^it is neither on", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
+        ("remove final", "is neither on", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
         (
             "keep blocked held",
-            f"lists no certificates at all: .*; {BY_HAND}",
+            f"lists no certificates at all, .*; {BY_HAND}",
             {**GONE, **NOT_THERE, "alone": True, "cleanup": True, **PULLED},
         ),
         ("keep blocked held", "but a typo$", {**CLEANED, **UNCLEAR}),
@@ -310,9 +318,13 @@ ORPHAN = beside(NeighbourState.GONE)
         ("keep", "^1 del", {**CLEANED, "max_deletions": 0}),
         ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
         # Only what the server has is installed.
-        ("keep", "^as on the server$", {**PULLED, **GONE}),
-        ("keep", "^as on the server, without x.org, y.org: ", {**PULLED, "wanted": {"san": "y.org,x.org"}}),
-        ("fetch", "^the certificate is missing$", {**PULLED, "wanted": ONE_MORE, "disk": {"certificate": MISSING}}),
+        ("keep", "^up to date$", {**PULLED, **GONE}),
+        ("keep", "^up to date, but the certificate lacks x.org, y.org: ", {**PULLED, "wanted": {"san": "y.org,x.org"}}),
+        (
+            "fetch",
+            "^the certificate file is missing$",
+            {**PULLED, "wanted": ONE_MORE, "disk": {"certificate": MISSING}},
+        ),
         (
             "keep blocked",
             ": denied$",
@@ -321,15 +333,15 @@ ORPHAN = beside(NeighbourState.GONE)
         ("restore", "", {**PULLED, **LOST}),
         ("nothing", "", {**PULLED, "present": {"acme_account": "caddy"}}),
         ("nothing", "", {**PULLED, "wanted": DEVICE}),
-        ("keep blocked", f"no longer shows it .*; {BY_HAND}", {**PULLED, **NOT_THERE}),
-        ("keep", "^the server does not show it", {**PULLED, **NOT_THERE, "entry": None}),
+        ("keep blocked", f"no longer lists .*; {BY_HAND}", {**PULLED, **NOT_THERE}),
+        ("keep", "^the certificate is not on the server", {**PULLED, **NOT_THERE, "entry": None}),
         ("nothing", "", {**PULLED, **NOT_THERE, **GONE}),
-        ("keep", "^as on the server$", {**PULLED, **IN_USE}),
-        ("keep", "^as on the server$", {**PULLED, **IN_USE, **GONE}),
-        ("keep blocked", "no longer shows it", {**PULLED, **IN_USE, **NOT_THERE}),
+        ("keep", "^up to date$", {**PULLED, **IN_USE}),
+        ("keep", "^up to date$", {**PULLED, **IN_USE, **GONE}),
+        ("keep blocked", "no longer lists", {**PULLED, **IN_USE, **NOT_THERE}),
         (
             "keep blocked held",
-            "no longer shows it .*, but /nginx.conf has",
+            "no longer lists .*, but /nginx.conf has",
             {**PULLED, **IN_USE, **NOT_THERE, **GONE},
         ),
         (

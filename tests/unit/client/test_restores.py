@@ -62,7 +62,7 @@ async def test_in_pull_mode_a_newer_certificate_is_kept_until_somebody_renews_th
     newer = await _replaced(host, new_key=False)
     outcome = await host.run(pull_only=True)
     assert outcome.code == INCOMPLETE
-    assert "the server has an older version than this host" in outcome.problems[0]
+    assert "the server has an older version of the certificate" in outcome.problems[0]
     assert installed(host) == newer
     assert host.server.calls == []
     latest = host.server.renew_by_itself(NAME).cert
@@ -110,7 +110,7 @@ async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certifica
     assert (await host.run()).code == OK  # with a new key, as the disk was not mounted
     shutil.rmtree(host.certificates)
     (host.folder / "disk").rename(host.certificates)
-    for other, why in (({"another": ""}, "as another requests it, too"), ({}, "ordered for it on 2026-02-15")):
+    for other, why in (({"another": ""}, "because another requests the same"), ({}, "will be ordered on 2026-02-15")):
         host.server.others = other
         assert why in (await host.run()).problems[0]
         assert installed(host) == before
@@ -133,6 +133,6 @@ async def test_a_file_that_somebody_gets_back_from_a_backup_is_written_again(hos
     for file, old in zip(files, before, strict=True):
         file.write_bytes(old)  # as `cp` does, through the link
         [done] = (await host.run()).done
-        assert done.step.reason == f"{file.name} has another certificate"
+        assert done.step.reason == f"{file.name} does not have the expected certificate"
         [done] = (await host.run()).done
-        assert (done.step.reason, file.read_bytes() != old) == ("as on the server", True)
+        assert (done.step.reason, file.read_bytes() != old) == ("up to date", True)

@@ -150,7 +150,7 @@ async def test_an_order_that_keeps_failing_is_tried_every_hour_and_at_once_when_
         outcome = await runner.run()
         assert [("the CA is away" in one) for one in outcome.problems] == [True, True]
         host.clock.at += timedelta(minutes=5)
-    assert "tried again in" in outcome.problems[0]
+    assert "is retried in" in outcome.problems[0]
     assert host.server.calls == 2 * 8 * ["create"]
     assert len((host.folder / "told").read_text().splitlines()) == 8
     host.server.failing = False
@@ -189,7 +189,7 @@ async def test_nothing_is_taken_away_while_what_comes_instead_is_not_there(host:
     host.configure(OTHER, STAYS)
     host.server.failing = True
     outcome = await host.run()
-    assert outcome.problems[-1] == "deletions held back until the other steps are done: 1"
+    assert outcome.problems[-1] == "1 deletion(s) postponed until the steps for all other certificates have succeeded"
     assert host.counted("client_deletions_held_back") == 1
     assert installed(host) == before
     host.server.failing = False
@@ -414,8 +414,10 @@ async def test_in_pull_mode_certificates_whose_files_would_collide_are_told_of(h
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_ca_file_ext=".cer.crt", backup=True)
     with capture_logs() as logs:
         assert (await host.run(pull_only=True)).code == OK
-    told = [one["reason"] for one in logs if one["event"] == "only one of two certificates can have this file"]
-    assert told == ["'shop' and 'shop.cer' would both have a file 'shop.cer.crt': the newer one needs another `name`"]
+    told = [one["reason"] for one in logs if one["event"].startswith("two certificates have the same file name")]
+    assert told == [
+        "'shop' and 'shop.cer' would both have a file 'shop.cer.crt': give the newer certificate a different `name`"
+    ]
     assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.kept["shop.cer"].cert
 
 

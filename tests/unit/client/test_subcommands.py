@@ -40,7 +40,7 @@ async def test_the_last_certificate_goes_from_the_server_and_the_host(
     assert await Subcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
     assert f"run: acme-manager-client delete {NAME}" in capsys.readouterr().out
     (undone,) = host.server.reports[-1]["undone"]  # so that the server tells people, too
-    assert undone.startswith(f"{NAME}: the configuration lists no certificates")
+    assert undone.startswith(f"{NAME}: not deleted automatically, because the configuration lists no certificates")
     assert await delete(host, NAME) == OK
     assert host.server.calls == ["create", "delete"]
     assert [one.name for one in host.certificates.rglob("*") if not one.is_dir()] == [RECORD]
@@ -53,7 +53,7 @@ async def test_the_status_says_that_two_certificates_can_not_have_one_file(
 ) -> None:
     host.configure(*(OTHER | {"name": name} for name in ("shop", "shop.cer")), certificate_ca_file_ext=".cer.crt")
     assert await Subcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
-    assert "the newer one needs another `name`" in " ".join(capsys.readouterr().out.split())
+    assert "give the newer certificate a different `name`" in " ".join(capsys.readouterr().out.split())
 
 
 async def test_the_status_says_when_the_last_run_was_and_that_none_is_due_once_a_timer_is_off(
@@ -72,7 +72,7 @@ async def test_the_status_says_when_the_last_run_was_and_that_none_is_due_once_a
         host.clock.at += timedelta(days=3)
         await host.run()
     assert await Subcommands(runner=host.runner()).run("status", ()) == INCOMPLETE
-    assert f"{ran}, and none is due: start the agent, or its timer" in " ".join(capsys.readouterr().out.split())
+    assert f"{ran}, and no further run is scheduled: start the agent" in " ".join(capsys.readouterr().out.split())
 
 
 async def test_what_a_service_needs_to_start_stays_until_its_settings_have_what_took_its_place(
@@ -87,7 +87,7 @@ async def test_what_a_service_needs_to_start_stays_until_its_settings_have_what_
     host.configure(WWW | {"name": "web"})
     assert f"run: acme-manager-client delete {NAME}" in str((await host.run()).problems)
     assert await delete(host, NAME) == INCOMPLETE
-    advice = re.search(rf"{settings} has its files, .* put those of '(.+)' there first", capsys.readouterr().out)
+    advice = re.search(rf"{settings} refers to .* use the files of '(.+)' first", capsys.readouterr().out)
     assert advice
     assert NAME in host.server.kept
     settings.write_text(settings.read_text().replace(NAME, advice[1]))
@@ -129,7 +129,7 @@ async def test_several_go_by_name_or_domain_and_are_revoked_if_that_is_configure
     assert host.server.calls[2:] == ["revoke", "revoke"]
     said = capsys.readouterr().out
     assert f"{NAME} revoked and deleted" in said
-    assert "still lists it: remove it there, too" in said
+    assert f"still lists {NAME}: remove the entry" in said
 
 
 async def test_programs_get_one_document_and_people_the_rest(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
@@ -146,7 +146,7 @@ async def test_programs_get_one_document_and_people_the_rest(host: Host, capsys:
         assert await subcommands.run(command, (name,)) == OK
         said = capsys.readouterr()
         assert json.loads(said.out) == [{"certificate": name, "result": result}]
-    assert "still lists it" in said.err
+    assert f"still lists {NAME}" in said.err
     assert await Subcommands(runner=host.runner()).run("list", ()) == OK
     out, err = capsys.readouterr()
     assert (out, err[:6]) == ("", "none: ")
@@ -165,7 +165,7 @@ async def test_without_a_confirmation_and_by_a_wrong_name_nothing_goes(
         await delete(host)
     monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
     monkeypatch.setattr("builtins.input", lambda question: "other" if "Delete other?" in question else "no")
-    with pytest.raises(NotConfirmed, match="was left as it is"):
+    with pytest.raises(NotConfirmed, match="was not changed"):
         await delete(host, NAME, yes=False)
     assert len(host.server.kept) == 2
     assert await delete(host, "other", yes=False) == OK
@@ -177,7 +177,7 @@ async def test_what_the_server_has_lost_goes_from_the_host_also_in_pull_mode(hos
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
     await host.run(pull_only=True)
-    with pytest.raises(NotConfirmed, match="the server still has"):
+    with pytest.raises(NotConfirmed, match="still exists on the server"):
         await delete(host, NAME, pull_only=True)
     host.server.kept.clear()
     assert await delete(host, NAME, pull_only=True) == OK
@@ -204,7 +204,7 @@ async def test_files_that_others_have_put_there_stay(host: Host, capsys: pytest.
     assert await delete(host, NAME) == OK
     assert certificate.exists()
     said = capsys.readouterr().out
-    assert f"{NAME} is also listed on web1\n" in said
+    assert f"{NAME} is also configured on these hosts: web1\n" in said
     assert f"{certificate} stays" in said
 
 

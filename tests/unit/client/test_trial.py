@@ -48,7 +48,7 @@ async def test_what_the_server_objects_to_is_ordered_only_with_yes(moved: Host) 
     assert await renew(moved, yes=True) == OK
 
 
-@pytest.mark.parametrize(("trouble", "words"), [("failing", "the CA is away"), ("slow", "still working on it")])
+@pytest.mark.parametrize(("trouble", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
 async def test_after_a_failure_all_is_as_before_and_no_run_orders_it_again(
     moved: Host, trouble: str, words: str
 ) -> None:

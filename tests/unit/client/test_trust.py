@@ -173,7 +173,7 @@ async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are
     host.server.trust_bundle = ca.root, ca.crl(host.clock.at) + updated
     mock_restore(monkeypatch, droppable=frozenset(), restore=[answer])
     [problem] = (await host.run()).problems
-    assert "lacks 1 of the installed revocations (for example abc)" in problem
+    assert "lacks 1 of the revocations in the installed CRL (for example serial abc)" in problem
     assert host.text(CRL) == kept + updated
 
 

@@ -81,7 +81,7 @@ async def test_where_aliases_are_not_followed_the_domain_tells_the_account(serve
 async def test_an_alias_to_somewhere_else_is_told_so(server: Server) -> None:
     outcome = await run("acmedns", "present", "www.elsewhere.test.", VALUE, env=server.env())
     assert (outcome.code, outcome.cause) == (1, "zone")
-    assert "no account in ACME_DNS_STORAGE_PATH has the name www.elsewhere.test." in outcome.error
+    assert "points to www.elsewhere.test., but no account in ACME_DNS_STORAGE_PATH" in outcome.error
 
 
 async def test_a_server_that_registers_nobody_is_told_so(server: Server) -> None:
@@ -99,7 +99,7 @@ async def test_a_password_that_is_not_accepted_is_told_so_and_not_shown(server: 
     server.file.write_text(json.dumps(accounts))
     outcome = await run("acmedns", "present", f"{target}.", VALUE, env=server.env())
     assert (outcome.code, outcome.cause) == (1, "credentials")
-    assert "is the account in ACME_DNS_STORAGE_PATH from this server" in outcome.error
+    assert "check that the account in ACME_DNS_STORAGE_PATH belongs to" in outcome.error
     assert "another-secret-word" not in outcome.error
 
 

@@ -192,7 +192,7 @@ async def test_a_token_that_is_not_accepted_is_told_so(server: Server, token: st
 async def test_a_token_that_may_not_write_is_told_so(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env("zone"))
     assert (outcome.code, outcome.cause) == (1, "credentials")
-    assert "Authentication error (10000); is the token active, and does it have Zone:Read and DNS:Edit" in outcome.error
+    assert "Authentication error (10000); check that the token is active" in outcome.error
 
 
 async def test_a_limit_of_requests_says_when_to_come_again(server: Server) -> None:

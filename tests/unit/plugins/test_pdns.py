@@ -169,7 +169,7 @@ async def test_somebody_who_undoes_every_change_is_not_fought_for_ever(server: S
     server.api.patched = lambda api: api.records.clear()
     outcome = await run("pdns", "present", NAME, "ours", "example.test.", env=server.env())
     assert (outcome.code, outcome.cause) == (1, "unavailable")
-    assert "somebody else keeps changing" in outcome.error
+    assert "repeatedly overwritten" in outcome.error
 
 
 async def test_secondaries_are_told_of_a_change(server: Server) -> None:
@@ -200,7 +200,7 @@ async def test_an_answer_of_another_shape_is_an_error_and_no_crash(server: Serve
     server.at.plan(Answer(200, (), body), on="GET", times=9)
     outcome = await run("pdns", "present", NAME, "ours", env=server.env())
     assert (outcome.code, outcome.cause) == (1, "unavailable")
-    assert "can't be understood" in outcome.error
+    assert "unexpected format" in outcome.error
 
 
 async def test_a_silent_server_is_given_up(server: Server) -> None:
@@ -209,7 +209,7 @@ async def test_a_silent_server_is_given_up(server: Server) -> None:
         outcome = await run("pdns", "present", NAME, "ours", env=server.env(PDNS_HTTP_TIMEOUT="0.2"))
     assert (outcome.code, outcome.cause) == (1, "unavailable")
     assert "can't be reached: timed out" in outcome.error
-    assert "webserver-allow-from in pdns.conf must let this host in" in outcome.error
+    assert "webserver-allow-from in pdns.conf allow connections from this host" in outcome.error
 
 
 async def test_the_key_goes_to_the_address_of_the_configuration_only(server: Server) -> None:

@@ -36,7 +36,7 @@ def test_a_proxy_that_can_not_be_used_is_told_with_its_variable_alone(monkeypatc
     for value in ("socks5://hush@127.0.0.1:1", "http://user:hu/sh@127.0.0.1:1", "http://hush:port", "http://"):
         monkeypatch.setenv("https_proxy", value)
         assert proxy_handlers(urlsplit("https://127.0.0.1/x"))
-        with pytest.raises(Refused, match=r"^HTTPS_PROXY: it must be a URL like") as caught:
+        with pytest.raises(Refused, match=r"^HTTPS_PROXY must be a URL like") as caught:
             proxy_handlers(urlsplit("https://ns.corp.test/x"))
         assert "hu" not in str(caught.value)
 

@@ -142,7 +142,7 @@ async def test_the_leaf_is_compared_with_what_is_expected(protocol: str) -> None
         ("imap", [(b"", b"SSH-2.0\r\n")], "SSH-2.0"),
         ("imap", [(b"", b"* OK\r\n"), (b"a STARTTLS\r\n", b"a BAD what\r\n")], "a BAD what"),
         ("pop3", [(b"", b"x" * 9000)], "not a line"),
-        ("smtp", [(b"", b"220-x\r\n" * 101)], "does not end"),
+        ("smtp", [(b"", b"220-x\r\n" * 101)], "too many lines"),
         ("ldap", [(b"1466.20037", LDAP_REFUSED)], "result code 2"),
         ("ldap", [(b"1466.20037", b"HTTP/1.1 400\r\n")], "not LDAP"),
         ("ldap", [(b"1466.20037", b"\x30\x03\x02\x01\x01")], "not a StartTLS response"),
@@ -172,7 +172,7 @@ async def test_what_is_in_the_way_is_said(protocol: str, script: Script, why: st
         ("ftp", [(b"", b"530 not you\r\n")], "530 not you"),
         ("postgres", [(b"\x16\x2f", b"E")], "error"),
         ("mysql", [(b"", mysql(0, b"\xff\x6a\x04Host is not allowed"))], "'Host is not allowed'"),
-        ("smtp", [(b"never", b"")], "not begun to talk within"),
+        ("smtp", [(b"never", b"")], "sent no greeting within"),
     ],
 )
 async def test_a_server_that_does_not_talk_to_us_may_serve_the_right_one(
@@ -388,5 +388,5 @@ def test_a_check_without_host_and_port_is_refused(text: str) -> None:
 
 
 def test_an_unknown_protocol_is_refused() -> None:
-    with pytest.raises(InvalidRequest, match="'gopher' is not one of smtp"):
+    with pytest.raises(InvalidRequest, match="'gopher' is not a supported STARTTLS protocol: use one of smtp"):
         parse_check("localhost:70/gopher")

@@ -107,6 +107,55 @@ async def test_an_agent_without_any_certificate_tells_what_its_host_serves_until
     assert [one["program"] for one in host.server.found["found"]] == ["nginx"]
 
 
+@pytest.mark.parametrize(
+    ("settings", "verifies", "discovers"),
+    [
+        ({"look": True}, True, True),
+        ({"look": False}, False, False),
+        ({"verify": False}, False, True),
+        ({"discover": False}, True, False),
+        ({"verify": False, "discover": False}, False, False),
+        ({"look": False, "verify": True}, True, False),
+        ({"look": False, "discover": True}, False, True),
+    ],
+)
+async def test_verification_and_discovery_are_switched_separately(
+    host: Host, monkeypatch: pytest.MonkeyPatch, settings: dict[str, bool], verifies: bool, discovers: bool
+) -> None:
+    dovecot = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    nginx = Listener(Service(session=8), "nginx", "127.0.0.1", 443, frozenset())
+    unmanaged = Leaf.of(made("blog", "blog"))
+    probed_ports = set()
+
+    async def look(place, *_):
+        probed_ports.add(place.port)
+        return Leaf.installed(host.text("ca/mail.example.com.crt")) if place.port == dovecot.port else unmanaged
+
+    monkeypatch.setattr(services, "listeners", lambda: [dovecot, nginx])
+    monkeypatch.setattr(services, "look", look)
+    host.configure({"domain": "mail.example.com", "issuer": "ca"}, **settings)
+    result = await host.run()
+
+    assert result.code == OK, result.problems
+    report = host.server.reports[-1]
+    assert ("served" in report["certificates"][0]) is verifies
+    assert bool(report.get("foreign")) is discovers
+    assert [found["program"] for found in host.server.found.get("found", ())] == (["nginx"] if discovers else [])
+    assert bool(probed_ports) is (verifies or discovers)
+
+
+async def test_failed_discovery_without_verification_marks_no_certificate(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(services.Sights, "look", AsyncMock(side_effect=OSError("/proc is not mounted")))
+    host.configure({"domain": "mail.example.com", "issuer": "ca"}, verify=False)
+
+    assert (await host.run()).code == OK
+    assert host.counted("client_optional_failures_total", task="discovery", reason="error") == 1
+    assert not host.server.reports[-1]["certificates"][0].get("unseen")
+    assert not host.server.found, "an incomplete list would make the server forget certificates"
+
+
 async def test_the_command_that_helps_can_be_typed_whatever_the_unit_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")  # no systemctl
     listener = Listener(Service(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())

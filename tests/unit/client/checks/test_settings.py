@@ -48,7 +48,7 @@ def test_settings_that_hang_may_need_a_file_and_hold_up_one_search(
     with monkeypatch.context() as away:
         away.setattr(settings, "_text_of", lambda path: bytes(reads.append(path) or drive.wait(PATIENCE)))
         for _ in range(3):
-            assert settings.place_of([key]) == f"perhaps something in {tmp_path} that does not respond"
+            assert settings.place_of([key]) == f"a file in {tmp_path} that could not be read in time"
         assert len(reads) == 1
         drive.set()
         settings._HUNG[0].join(PATIENCE)

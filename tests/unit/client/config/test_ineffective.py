@@ -28,18 +28,18 @@ def warnings_for(folder, common, entry, *, pull=False, **sections):
     path.chmod(0o600)
     warnings = load_client(path, {}, pull=pull).warnings
     # Other users can't enter pytest's folders, which causes a warning of its own.
-    return {warning.where: warning.message for warning in warnings if "can't pass through" not in warning.message}
+    return {warning.where: warning.message for warning in warnings if "without access to" not in warning.message}
 
 
 @pytest.mark.parametrize(
     ("common", "entry", "where", "remedy"),
     [
-        ({"cert_days": 30}, {}, "common.cert_days", "at the server"),
+        ({"cert_days": 30}, {}, "common.cert_days", "on the server"),
         ({"certificate_backup": True}, {}, "common.certificate_backup", "host that requests"),
         ({"certificate_keyfile_no_generate": True}, {}, "common.certificate_keyfile_no_generate", "Remove"),
         (COMMANDS | {"pre_cmd_run": "true"}, {}, "common.pre_cmd_run", "'post_cmd_run'"),
-        ({"revoke_on_update": True}, {}, "common.revoke_on_update", "at the server"),
-        ({"revoke_on_delete": True}, {}, "common.revoke_on_delete", "at the server"),
+        ({"revoke_on_update": True}, {}, "common.revoke_on_update", "in the web UI"),
+        ({"revoke_on_delete": True}, {}, "common.revoke_on_delete", "in the web UI"),
         ({"delay_before_delete": "1d"}, {}, "common.delay_before_delete", "Remove"),
         ({}, {"key_renewal": "renew"}, "certificate[0].key_renewal", "'reuse_key'"),
     ],
@@ -65,7 +65,8 @@ def test_settings_that_pull_only_mode_ignores_warn_only_in_that_mode(tmp_path, c
         (COMMANDS | {"cmd_shell": True}, {}, "cmd_shell", {"post_cmd_run": "true"}, {}),
         (COMMANDS | {"pre_cmd_timeout": 5}, {}, "pre_cmd_timeout", {"pre_cmd_run": "true"}, {}),
         (COMMANDS | {"post_cmd_timeout": 5}, {}, "post_cmd_timeout", {}, {"post_cmd_run": "true"}),
-        (COMMANDS | {"reload": True, "look": False}, {}, "reload", {"look": True}, {}),
+        (COMMANDS | {"reload": True, "look": False}, {}, "reload", {"verify": True}, {}),
+        (COMMANDS | {"reload": True, "verify": False}, {}, "reload", {"verify": True}, {}),
         ({"cert_days_renewal": "10-15"}, {}, "cert_days_renewal", {}, {"renewal_days": "10-15"}),
         (
             {"certificate_keyfile_no_generate": True},
@@ -104,7 +105,7 @@ async def test_pull_only_plan_names_request_fields_that_differ_from_the_server(h
     host.configure(WWW | {"key_type": "rsa2048"}, {"domain": "new.example.com", "issuer": "ca"})
     reasons = {result.step.identity: result.step.reason for result in (await host.run(pull_only=True)).done}
     assert "key_type in the configuration is ignored with -client.pull-only" in reasons["ca/www.example.com"]
-    assert "request it on the server" in reasons["ca/new.example.com"]
+    assert "Request the certificate on the server" in reasons["ca/new.example.com"]
 
 
 @pytest.mark.parametrize(

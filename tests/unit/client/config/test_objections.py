@@ -184,7 +184,7 @@ def test_two_certificates_with_the_same_place_at_a_destination_are_refused(
     written.write_text(yaml.safe_dump(content))
     found = checked(written)[1]
     assert set(found) == ({"certificate[1].destinations"} if refused else set())
-    assert all(f"{NAME} and ca/{B['domain']} replace each other" in message for message in found.values())
+    assert all(f"{NAME} and ca/{B['domain']} overwrite each other" in message for message in found.values())
 
 
 def test_a_device_gets_no_key_of_a_type_that_it_does_not_take(written: Path) -> None:
@@ -192,7 +192,7 @@ def test_a_device_gets_no_key_of_a_type_that_it_does_not_take(written: Path) -> 
     certificates = [{**A, "destinations": ["switch"]}, {**B, "key_type": "rsa2048", "destinations": ["switch"]}]
     content = {"common": {"certificate_dir": "certs"}, "certificate": certificates, "destinations": [switch]}
     written.write_text(yaml.safe_dump(content))
-    why = "Zyxel GS1900 takes no ec256 key: the certificate needs the key_type rsa2048 (line 2)"
+    why = "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate (line 2)"
     assert checked(written)[1] == {"certificate[0].key_type": why}
     assert not load_client(written, {}, pull=True).objections  # the server may have another
 
@@ -263,7 +263,7 @@ async def test_what_could_not_be_installed_is_not_ordered(host: Host, wanted: di
 @pytest.mark.skipif(os.geteuid() == 0, reason="root can give files away")
 async def test_without_root_files_for_others_are_not_ordered(host: Host) -> None:
     host.configure({**A, "owner": "root"})
-    assert "can't give files to root" in (await host.run()).problems[0]
+    assert "can't change the owner of the files to root" in (await host.run()).problems[0]
     assert host.server.calls == []
 
 

@@ -104,7 +104,7 @@ async def test_the_first_failure_stops_the_rest_for_a_day_and_says_so_once(host:
         with capture_logs() as logs:
             first, *others = (await host.run()).problems
         assert "not served by one: the import was refused" in first
-        assert others == ["not delivered to two, six before that is mended"]
+        assert [problem.partition(" until ")[0] for problem in others] == ["delivery to two, six is postponed"]
         assert not reported(host, "two")["served"].get("ok")
         assert "PRIVATE KEY-----\\n" not in str(logs)
         assert "the key was ****" in str(logs)
@@ -196,10 +196,10 @@ async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None
         for _ in range(2):  # the program says that it has it, and nobody can look
             ran = await host.run()
             assert (ran.code, ran.problems) == (OK, [])  # so that a timer of before does not fail for ever
-            assert "without a 'check', nobody has looked" in ran.unseen[0]
+            assert "not verified: add 'check: host:port'" in ran.unseen[0]
             assert host.counted("client_last_run_timestamp_seconds") == host.clock.at.timestamp()
             assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
-            assert "nobody has looked" in reported(host, "cloud")["unseen"]
+            assert "the result is not verified" in reported(host, "cloud")["unseen"]
         assert cloud.runs[runs:] == ["describe", "deploy", "describe"]
 
 
@@ -269,7 +269,7 @@ async def test_a_person_delivers_to_one_destination_after_a_look_at_what_that_wo
         await host.run()
         code, said = await deliver("two", dry_run=True)
         assert (code, two.runs) == (OK, ["describe", "preview"])
-        assert "the log-in works; a delivery would replace the certificate; 127.0.0.1" in said
+        assert "the login works; a delivery would replace the certificate; 127.0.0.1" in said
         (two.folder / "password").write_text("another one")
         code, said = await deliver("two", dry_run=True)
         assert (code, "no access with ****" in said) == (INCOMPLETE, True)
@@ -368,7 +368,7 @@ async def test_a_certificate_that_is_no_longer_listed_stays_while_a_destination_
             host.configure(stays, *listed, destinations=[fw.entry(program_in(host.folder))], revoke_on_delete=True)
             outcome = await host.run()
             assert outcome.code == code
-        assert "but fw shows it: give that another one" in outcome.problems[0]
+        assert "but the destination fw still serves it: deliver another" in outcome.problems[0]
         assert host.server.calls == ["create", "create"]
         (fw.folder / "served.pem").write_text(maker)
         assert (await host.run()).code == OK
@@ -423,7 +423,7 @@ async def test_a_device_that_never_answers_holds_up_nothing_but_its_own_delivery
         runner = host.runner()
         runner.keep_open(nursery)
         for _ in range(3):
-            assert "still under way" in (await runner.run()).problems[0]
+            assert "continue in the background" in (await runner.run()).problems[0]
         host.server.renew_by_itself(NAME)
         await runner.run()
         assert host.server.kept[NAME].cert in host.text("ca/fw.example.com.crt")
@@ -467,14 +467,20 @@ async def test_two_certificates_do_not_replace_each_other_for_ever(
         assert one.runs.count("deploy") == delivered <= 5  # which of them comes first in a run is open
         (problem,) = ran.problems
         first, second = sorted([NAME, "ca/mail.example.com"], key=lambda it: not problem.startswith(it))
-        assert problem.startswith(f"{first} is not served by one: it has {second} instead, which is for it, too")
+        assert problem.startswith(
+            f"{first} is not served by one: the destination serves {second} instead, which is also"
+        )
         capsys.readouterr()
         with structlog.testing.capture_logs():  # in tests, the warning about the unused destination goes to stdout
             await Subcommands(runner=host.runner(json=True)).run("status", (first,))
-        assert f"it has {second} instead" in json.loads(capsys.readouterr().out)[0]["delivered"]
+        assert f"the destination serves {second}" in json.loads(capsys.readouterr().out)[0]["delivered"]
 
         host.server.renew_by_itself(second)
-        assert (await runner.run()).problems[0].startswith(f"{first} is not served by one: it has {second} instead")
+        assert (
+            (await runner.run())
+            .problems[0]
+            .startswith(f"{first} is not served by one: the destination serves {second}")
+        )
         assert one.runs.count("deploy") == delivered + 1
         host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["two"]}, destinations=there)
         later(host, days=1)
@@ -488,7 +494,7 @@ async def test_a_device_is_not_given_a_key_that_it_does_not_take(host: Host) -> 
         {**FW, "destinations": ["switch"]}, destinations=[{"name": "switch", "program": "acmesh", "env": env}]
     )
     (problem,) = (await host.run()).problems
-    assert "Zyxel GS1900 takes no ec256 key: the certificate needs the key_type rsa2048" in problem
+    assert "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate" in problem
 
 
 async def test_what_nobody_can_see_is_delivered_once_also_after_the_record_was_lost(host: Host) -> None:

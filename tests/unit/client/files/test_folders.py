@@ -62,7 +62,7 @@ async def test_a_folder_that_was_opened_by_hand_for_a_service_stays_open(host: H
     configure(host, certificate_dir_perm=0o700)
     assert await actions(host) == {"keep"}
     assert modes(host) == {0o755}
-    assert f"the mode of {host.certificates} is 0755 instead of 0700, and the agent did not create it" in warnings(host)
+    assert f"the mode of {host.certificates} is 0755 instead of 0700. The agent did not create" in warnings(host)
 
 
 async def test_a_folder_with_the_files_of_others_is_theirs(host: Host) -> None:
@@ -78,7 +78,8 @@ async def test_a_folder_with_the_files_of_others_is_theirs(host: Host) -> None:
 async def test_a_service_that_can_not_pass_through_the_folders_is_told_of(host: Host, open_folder: Path) -> None:
     host.folder = open_folder
     host.configure({**WWW, "owner": "4711"})
-    said = f"certificate[0].owner: can't pass through {host.certificates}: 'certificate_dir_perm: 0711'"
+    said = "certificate[0].owner: can't read the certificate's files without access to the directory "
+    said += f"{host.certificates}: set 'certificate_dir_perm: 0711'"
     assert said in warnings(host)  # before there is a folder, too
     await host.run()
     assert said in warnings(host)

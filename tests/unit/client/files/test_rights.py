@@ -216,5 +216,5 @@ async def test_a_renewal_that_would_shut_a_service_out_is_reported_instead(
         assert (outcome.code, key.stat().st_gid) == (OK, GUEST)
     else:
         assert outcome.code == INCOMPLETE
-        assert f"{key}: the owner or group of the present file could not read a new one" in outcome.problems[0]
+        assert f"{key}: the file's owner or group would lose read access" in outcome.problems[0]
         assert host.text(f"{NAME}.crt") == before

@@ -34,7 +34,7 @@ def test_a_command_may_run_from_when_it_was_begun_until_its_time_is_over() -> No
     for _ in range(3):
         assert not one.may_be_running(NOW, HOUR)
         begun = one.begun(NOW)
-        assert "stopped while the command ran" in begun.why
+        assert "stopped while post_cmd_run was running" in begun.why
         assert begun.may_be_running(NOW + HOUR - 1, HOUR)
         assert not begun.may_be_running(NOW + HOUR, HOUR)
         assert not begun.without(COMMON, NOW).may_be_running(NOW, HOUR)

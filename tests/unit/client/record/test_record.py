@@ -63,7 +63,7 @@ def test_each_host_finds_its_own_deliveries_also_after_a_newer_version_and_a_new
     "text", ["", "[]", '{"version": 2, "certificates": {}}', '{"version": 1}', '{"version": 1, "certificates": [1]}']
 )
 def test_a_file_that_may_be_incomplete_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"Expecting|not a record|not supported"):
+    with pytest.raises(ValueError, match=r"Expecting|not a state file|not supported"):
         read_record(text)
 
 

@@ -72,7 +72,7 @@ async def test_a_record_that_can_not_be_read_is_moved_aside_and_one_that_can_not
     problems: list[str] = []
     with reported(problems):
         raise OSError("disk full")
-    assert problems == ["the record can't be written: disk full"]
+    assert problems == ["the agent's state file can't be written: disk full"]
 
 
 async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +82,7 @@ async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monke
     )
     with locked(tmp_path), monkeypatch.context() as hasty:
         hasty.setattr("acme_manager.client.files.folders._PATIENCE", 0.05)
-        with pytest.raises(TimeoutError, match=f"another agent keeps the folder locked: '{tmp_path}'"):
+        with pytest.raises(TimeoutError, match=f"another agent process keeps the directory locked: '{tmp_path}'"):
             await state_file.note("a", entry)
     assert state_file.record == {}
     release = threading.Event()

@@ -182,7 +182,7 @@ async def test_a_server_is_known_by_its_key_whatever_its_certificate_says() -> N
         asked = len(recorder.scopes)
         with pytest.raises(httpx.ConnectError) as caught:
             await ask(server.url, other)
-        assert f"its key is {pin}, and not the pinned one" in str(caught.value)
+        assert f"the server's key is {pin}, which is not the pinned key" in str(caught.value)
         assert "-client.tls-pinned-key" in why_none(server.url, caught.value)
         assert len(recorder.scopes) == asked
 
@@ -202,8 +202,8 @@ async def test_a_server_is_known_by_its_key_whatever_its_certificate_says() -> N
             (2101, 2102),
             "(certificate is not yet valid); it needs another one, unless this host's clock is wrong",
         ),
-        (authority(), "elsewhere.test", (2001, 2101), "use a name that it has in -client.manager-url"),
-        (trustme.CA(), LOOPBACK, (2001, 2101), "else -client.tls-ca-file (to a file with its issuer's"),
+        (authority(), "elsewhere.test", (2001, 2101), "set -client.manager-url to a host name"),
+        (trustme.CA(), LOOPBACK, (2001, 2101), "otherwise set -client.tls-ca-file to a file with"),
     ],
 )
 async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
@@ -232,10 +232,10 @@ async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ({"tls_pinned_key": "sha256//abc"}, "must be sha256// and a SHA-256 in base64"),
+        ({"tls_pinned_key": "sha256//abc"}, "must be sha256// followed by a SHA-256 hash"),
         (
             {"tls_pinned_key": ServerIdentity(bytes(32)).pin, "manager_url": "http://x/api/v1"},
-            "needs a server's address",
+            "needs a server URL",
         ),
     ],
 )

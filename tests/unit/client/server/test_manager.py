@@ -164,7 +164,7 @@ async def test_null_is_the_go_programs_empty_list() -> None:
 
 
 LIST = f"{ONE}/certificate/metadata"
-RIGHT = "is -client.manager-url the address of the server's API?"
+RIGHT = "check that -client.manager-url is the URL of the server's API"
 
 
 @pytest.mark.parametrize(
