@@ -62,7 +62,7 @@ def test_config_check_starts_the_programs_of_destinations(
     assert "SSH_IDENTIY in 'env'; did you mean SSH_IDENTITY?" in said(
         "program: ssh, env: {SSH_HOST: a, SSH_IDENTIY: b}", 1
     )
-    assert "no program 'ssh' here" in said("program: ssh, env: {SSH_HOST: nas, PATH: /nonexistent}", 1)
+    assert "no program 'ssh' in PATH" in said("program: ssh, env: {SSH_HOST: nas, PATH: /nonexistent}", 1)
     program.write_text("#!/usr/bin/env no-such-shell\n")
     program.chmod(0o755)
     own = f"program: {program}, checksum: {hashlib.sha256(program.read_bytes()).hexdigest()}"
@@ -70,7 +70,7 @@ def test_config_check_starts_the_programs_of_destinations(
     program.write_text("#!/bin/sh\nexit 2\n")  # it need not describe itself
     own = f"program: {program}, checksum: {hashlib.sha256(program.read_bytes()).hexdigest()}"
     warned, valid = said(own, 0).splitlines()
-    assert ("nobody will see" in warned, valid) == (True, "config file is valid")
+    assert ("can't be verified" in warned, valid) == (True, "config file is valid")
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_without_a_server_a_plan_says_so_and_the_code_is_3(path: Path, capfd: py
     ]
     assert main(["-dry-run", *flags]) == 3
     said = capfd.readouterr()
-    assert "nothing would be done without the server's list: no server answered" in said.out
+    assert "change nothing, because the server's list is unavailable: no server answered" in said.out
     assert "-client.token-file is safer" in said.err
     assert main(["list", *flags]) == 3
     assert main(["-client.once", *flags]) == 3
@@ -132,7 +132,7 @@ def test_what_is_meant_by_a_name(host: Host, capsys: pytest.CaptureFixture[str])
     assert trio.run(subcommands.run, "status", []) == 0
     shown = capsys.readouterr().out.splitlines()
     assert [line.split()[:3] for line in shown[:1]] == [["CERTIFICATE", "NAMES", "DAYS"]]
-    assert all("yes" in line and "keep: as on the server" in line for line in shown[1:])
+    assert all("yes" in line and "keep: up to date" in line for line in shown[1:])
     for command, names, said in (
         ("get", ["www.example.com"], "more than one certificate"),
         ("renew", ["nobody"], "no certificate 'nobody'"),
