@@ -133,7 +133,8 @@ def test_the_most_urgent_is_said(
         (
             {"hosts": {}},
             EARLY,
-            "No agent has verified in the last 24 hours that the certificate is being served. It will be renewed automatically.",
+            "No agent has verified in the last 24 hours that the certificate is being served. "
+            "It will be renewed automatically.",
         ),
         ({"client": True}, EARLY, "The certificate is deployed. An ACME client renews this certificate."),
         ({"client": True, "hosts": {}}, EARLY, "An ACME client renews this certificate."),

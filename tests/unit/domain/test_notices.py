@@ -127,6 +127,13 @@ def test_what_may_have_arrived_is_said_to_be_over() -> None:
     assert [one.id for one in due(ledger, {}, START + 1, 0.0)] == [f"{message.id}-over"]
 
 
+def test_notification_links_to_the_troubleshooting_entry():
+    troubles = {"issuer le": trouble(runbook_key="ca_unavailable")}
+    (message,) = due(advance(Ledger(), troubles, START, 0.0), troubles, START, 0.0, "https://acme.example.com")
+    link = "https://acme.example.com/ui/manual?page=troubles#an-acme-ca-is-unavailable"
+    assert f"\nTroubleshooting: {link}\n" in message.text
+
+
 def test_a_message_says_what_why_since_when_and_where() -> None:
     troubles = {"issuer le": trouble(page="issuers", by=datetime(2026, 11, 28, 14, tzinfo=UTC))}
     ledger = advance(Ledger(), troubles, START, 0.0)

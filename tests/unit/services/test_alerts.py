@@ -86,6 +86,16 @@ async def test_a_message_has_the_causes_that_the_home_page_has() -> None:
             assert (shop.cause, other.cause) == ("", "challenge test no host …")
 
 
+async def test_stalled_ca_is_notified_although_its_health_check_passes():
+    stalled = {"cause": "ca_unavailable", "runbook_key": "CA stalled", "cure": "another_ca", "failures": 3}
+    async with open_world() as world:
+        with world.services.catalogue.following(), world.services.reports.following():
+            await failing(world, "a.test", error="the CA is still validating the names", **stalled)
+            (alert,) = world.services.alerts.of(await world.services.alerts.look(), None).values()
+            assert "`fallback`" in alert.detail
+            assert alert.runbook_key == "CA stalled"
+
+
 async def test_a_ca_that_is_down_is_one_problem_whatever_fails_because_of_it() -> None:
     async with open_world() as world:
         with world.services.catalogue.following(), world.services.reports.following():

@@ -153,7 +153,7 @@ async def test_a_short_token_raises_no_alarm_after_a_stop_of_all_nodes() -> None
         clock.at += 3 * DAY
         assert sorted(one.title for one in await told(again)) == [
             "A token of bob expires on 3 Jan 2027",
-            "A token of eve runs out on 4 Jan 2027",
+            "A token of eve expires on 4 Jan 2027",
         ]
         assert (await again.reconciler.run_once()).tokens_changed == []
 
