@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, cast
@@ -21,9 +22,11 @@ from prometheus_client import CollectorRegistry, Counter
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.chain import describe_chain
+from acme_manager.domain.crl_bundle import parse_crl_bundle
 from acme_manager.domain.house_ca import REVOKED
 from acme_manager.domain.keys import certificate_id, spki
 from acme_manager.domain.noted import waits
+from acme_manager.domain.operation import plain_serial
 from acme_manager.domain.planning import RenewalState, Suggestion, life_of, spread
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
@@ -33,6 +36,7 @@ from acme_manager.ports import Clock, RenewalInfo, SharedMap
 from acme_manager.retries import Pauses
 from acme_manager.services.agenda import AtEachCa
 from acme_manager.services.base import Base
+from acme_manager.services.certificates.revoked_keys import require_new_key
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.duties import Figures
@@ -249,6 +253,7 @@ class AriPolling:
 
 
 _DAY = 86400.0
+_EARLY_CHECK_PAUSES_SECONDS = (15.0, 45.0, 240.0)  # after a restore, the CRL takes a while to return
 _SETTLE = 3600.0  # seconds; a new leader has more urgent things to do first
 _SMALL = 100_000  # bytes of a CRL, which takes a few milliseconds
 _GOOD, _REVOKED, _UNKNOWN = _RESULTS = "good", "revoked", "unknown"
@@ -293,8 +298,33 @@ class CrlWorker:
     async def __call__(self) -> None:
         """Look at intervals. Never returns."""
         from_zero(self.results, self.base.issuers.names(), _RESULTS)
-        await trio.sleep(_SETTLE)
+        with trio.move_on_after(_SETTLE):
+            await self._wait_until_needed()
         await self.base.duties.leading.worker(_DAY, "revocation lists", self.run_once, self.check_now)()
+
+    async def _wait_until_needed(self) -> None:
+        """Return once a check is requested, or a private CA has revoked a current certificate, as after a restore."""
+        for pause in _EARLY_CHECK_PAUSES_SECONDS:
+            with trio.move_on_after(pause):
+                await self.check_now.wait()
+                return
+            if await self._private_crl_lists_current_certificate():
+                return
+        await self.check_now.wait()
+
+    async def _private_crl_lists_current_certificate(self) -> bool:
+        """Compare only serial numbers, which needs no certificate from storage."""
+        serials: dict[str, set[str]] = {}
+        for name in filter(self.base.issuers.is_private_ca, self.base.issuers.names()):
+            with suppress(AcmeManagerError, ValueError):  # the issuer's health check reports that
+                if trust := await self.base.issuers.get(name).trust():
+                    serials[name] = await aside(len(trust.revoked) > _SMALL, _serials_in, trust.revoked)
+        if any(serials.values()):
+            async for certificate in self.base.state.certificates.each():
+                is_listed = plain_serial(certificate.serial) in serials.get(certificate.actual_issuer, ())
+                if is_listed and self._may_be_revoked(certificate):
+                    return True
+        return False
 
     async def run_once(self) -> Figures:
         """Fetch each CRL once, and look up all its certificates. Raises StorageUnavailable, StorageDenied."""
@@ -377,6 +407,12 @@ class CrlWorker:
             self.revoked.note_leaked(stored)
         said = Suggestion(start=at, end=at + timedelta(seconds=1), revoked=True)
         self.base.state.publish_renewal(revoked.key, replace(self.base.state.renewal(present), ari=said))
+        if self.base.issuers.is_private_ca(issuer) and present.csr and not present.acme_account:
+            require_new_key(self.base, present, "the private CA has revoked the certificate")
+
+
+def _serials_in(crls: str) -> set[str]:
+    return {f"{serial:x}" for crl in parse_crl_bundle(crls) for serial in crl.serials()}
 
 
 def _sources_of(stored: StoredCertificate) -> Iterator[tuple[_Source, int]]:

@@ -54,6 +54,16 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
     with case("the host that has the earlier CRL"):
         await run_agent(site)
         assert await site.accepts_each(*clients, forgotten) == [True, False, False, False, True]
+    with case("the restored record of a revoked certificate waits for a new key"):
+
+        async def needs_new_key() -> bool:
+            page = await site.api.get(
+                f"/ui/certificate?owner=alice&issuer={CLIENT_ISSUER}&domain=revoked-after",
+                headers={"Accept": "application/json", **AS_ADMINISTRATOR},
+            )
+            return "the private CA has revoked the certificate" in page.text
+
+        await eventually(needs_new_key)
     with case("a certificate that nobody has a record of, and a host without an earlier CRL"):
         request = {"serial": f"{forgotten.leaf.serial_number:x}", "force": True}
         async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
