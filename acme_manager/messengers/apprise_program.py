@@ -333,7 +333,9 @@ def main() -> None:
     asset = apprise.AppriseAsset(app_id="ACME Manager", app_desc="ACME Manager", app_url="")
     service, accepted = apprise.Apprise.instantiate(asked["url"], asset=asset), False
     if service is None:
-        targets.fail("The URL in 'to' is not a valid Apprise URL. For a webhook of your own, also set signing_secret.")
+        targets.fail(
+            "The URL in 'to' is not a valid Apprise URL. To post to your own service, also set signing_secret."
+        )
     else:
         prepare(service, asked, targets)
         present(service, asked["title"])

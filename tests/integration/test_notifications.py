@@ -150,7 +150,7 @@ async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None
     async with faulty_server(take, secure=True) as chat:
         to, trusting = f"gotifys://{chat.url.removeprefix('https://')}/Atokenofgotify1", server_files(tmp_path).ca
         environ = {"SSL_CERT_FILE": str(trusting)}  # stands for the roots of the system
-        with pytest.raises(MessageFailed, match="redirects"):
+        with pytest.raises(MessageFailed, match="responded with a redirect"):
             await send_by_apprise(to, message(), environ)
         await send_by_apprise(to, message(), environ)
         with pytest.raises(MessageFailed, match="no answer") as late:
@@ -323,7 +323,7 @@ async def test_a_phone_shows_what_slack_is_told_before_one_opens_it(tmp_path: Pa
 
 
 async def test_the_address_of_a_webhook_without_its_secret_is_refused_with_what_is_missing() -> None:
-    with pytest.raises(MessageFailed, match=r"For a webhook of your own, also set signing_secret\."):
+    with pytest.raises(MessageFailed, match=r"To post to your own service, also set signing_secret\."):
         await send_by_apprise("https://127.0.0.1:1/hook", LISTED, os.environ)
 
 

@@ -78,7 +78,7 @@ async def test_a_node_whose_storage_is_not_the_clusters_is_ready_only_if_no_othe
     cluster = Follower(leader)
     cluster.storage.trouble = WrongStorage("the storage of this node, A, is not the cluster's, B")
     assert (await check_ring(cluster) is None) is ready
-    assert describe_ring(cluster)["ring"].startswith(f"read-only: {cluster.storage.trouble}. If the node has")
+    assert describe_ring(cluster)["ring"].startswith(f"read-only: {cluster.storage.trouble}. If the stored data is")
 
 
 async def test_without_a_leader_nobody_is_named_and_the_reason_is() -> None:

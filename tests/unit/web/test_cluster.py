@@ -115,7 +115,7 @@ async def test_what_embedded_storage_says_of_a_dead_node_is_no_second_problem() 
             found = troubles(api.services.surroundings, {}, all=True, admin=True)
             titles = [one.title for one in found if one.key != "voters"]
             assert titles == ["No contact with node-2", *more]
-            assert ("For the storage, 1 more failure stops writes." in found[0].detail) is not bool(more)
+            assert ("Embedded storage reports: 1 more failure stops writes." in found[0].detail) is not bool(more)
 
 
 async def test_without_a_majority_every_page_says_that_changes_are_impossible_at_the_moment() -> None:

@@ -37,7 +37,8 @@ async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_tha
         found = rows(await admin.get("hosts"))
         assert list(found) == ["lb-1", "calm", "mail"]
         assert (
-            "b.example Outdated on host 1 more a.example Not verified Reload the service that uses it" in found["lb-1"]
+            "b.example Outdated on host 1 more a.example Not verified Reload the service that uses the certificate"
+            in found["lb-1"]
         )
         assert "2 certificates" in found["calm"]
         for q, names in (
