@@ -50,7 +50,7 @@ from tests.parts.zygote import completed
 from tests.unit.domain.test_house_ca import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
-PURPOSES = {"house-servers": ExtendedKeyUsageOID.SERVER_AUTH, "house-clients": ExtendedKeyUsageOID.CLIENT_AUTH}
+PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = list(blocks("docs/client-certificates.md"))
 [COMMAND] = (one.text.split() for one in PAGE if "init" in one.text)
 [ROOT] = (one.text for one in PAGE if "openssl" in one.text)
@@ -88,7 +88,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
             ]
             command = f"sh -c 'echo x >> {told}'"
             wanted[0]["post_cmd_run"] = command
-            agent.configure(*wanted, trust=["house-clients"], cmd_enabled=True)
+            agent.configure(*wanted, trust=["private-client"], cmd_enabled=True)
             assert (done := await agent.once()).code == OK, done
             for role, purpose in PURPOSES.items():
                 with case(role):
@@ -97,10 +97,10 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
                     assert SPIFFE_ID in names({"cert": found.public_bytes(Encoding.PEM).decode()})
                     behind = SystemClock().now() - timedelta(minutes=50)
                     assert found.not_valid_before_utc < behind, "a client whose clock is behind refuses it"
-            assert await status(agent, "house-clients") == httpx.codes.OK
+            assert await status(agent, "private-client") == httpx.codes.OK
             assert await status(agent, "") == httpx.codes.BAD_REQUEST
             with case("a server's certificate is none for clients"):
-                assert await status(agent, "house-servers") == httpx.codes.BAD_REQUEST
+                assert await status(agent, "private-server") == httpx.codes.BAD_REQUEST
             with case("other servers accept it, too"):
                 await for_others(agent)
             await agent.once()
@@ -110,13 +110,13 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
                 caller.configure(**CALLER["common"])
                 assert (done := await caller.once()).code == OK, done
                 await trusting_all(caller.folder, caller.certificates)
-                own = agent.certificates / "house-servers" / f"{NAME}.crt"
+                own = agent.certificates / "private-server" / f"{NAME}.crt"
                 verify = ["openssl", "verify", "-CAfile", f"{caller.folder}/ca-certificates.crt", "-untrusted"]
                 await trio.run_process([*verify, str(own), str(own)], capture_stdout=True)
             with case("revoked"):
-                shutil.copytree(agent.certificates / "house-clients", agent.certificates / "stolen")
-                agent.configure(wanted[0], trust=["house-clients"])
-                (await client.delete(f"/api/v1/certificate/house-clients/{NAME}?revoke=true")).raise_for_status()
+                shutil.copytree(agent.certificates / "private-client", agent.certificates / "stolen")
+                agent.configure(wanted[0], trust=["private-client"])
+                (await client.delete(f"/api/v1/certificate/private-client/{NAME}?revoke=true")).raise_for_status()
                 assert (done := await agent.once()).code == OK, done
                 assert told.read_text() == "x\nx\n"
                 assert await status(agent, "stolen") == httpx.codes.BAD_REQUEST
@@ -132,7 +132,7 @@ async def trusting_all(folder: Path, certificates: Path) -> None:
 
 async def status(agent: Agent, role: str) -> int:
     """What a service with the files of an agent answers to a client with the certificate of a role."""
-    files, house = agent.certificates / "house-servers" / NAME, agent.certificates / "house-clients" / "CA"
+    files, house = agent.certificates / "private-server" / NAME, agent.certificates / "private-client" / "CA"
     context = ssl.create_default_context(cafile=house.with_suffix(".pem"))
     if role:
         own = agent.certificates / role / NAME
@@ -155,7 +155,7 @@ async def status(agent: Agent, role: str) -> int:
 
 async def for_others(agent: Agent) -> None:
     """Show a certificate for clients to HAProxy and Apache with the lines of the manual."""
-    server, house = agent.certificates / "house-servers" / NAME, agent.certificates / "house-clients"
+    server, house = agent.certificates / "private-server" / NAME, agent.certificates / "private-client"
     trust, [one, other] = HAPROXY.replace("CA.", f"{house}/CA."), free_ports(2)
     rules = f"""frontend one
         bind 127.0.0.1:{one} ssl crt {server}.combined.pem {trust}

@@ -56,7 +56,7 @@ async def replace_root(client: httpx.AsyncClient, bao: OpenBao, folder: Path, is
     """Have another root sign from now on."""
     await end_with_ca(client)
     await run(ANOTHER_ROOT, bao, folder)
-    wanted = {"issuer": "house-clients", "domain": "new.example.com"}
+    wanted = {"issuer": "private-client", "domain": "new.example.com"}
     newer = (await client.post("/api/v1/certificate", json=wanted)).raise_for_status().json()
     assert leaf(newer).issuer != leaf(issued).issuer
 
@@ -81,7 +81,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
     allow, _, policy = SET_UP.partition("vault policy read")
     issuers = {**ISSUERS, **{role: {"type": "vault-pki", "role": role} for role in ("servers", "none")}}
     url = f"https://127.0.0.1:{free_port()}"
-    acme = {"url": url, "issuer": "house-clients", "certificate_issuer": "servers"}
+    acme = {"url": url, "issuer": "private-client", "certificate_issuer": "servers"}
     async with openbao(tmp_path) as bao:
         await run(allow, bao, tmp_path)
         await bao.api(
@@ -94,7 +94,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
             node(tmp_path, bao=bao, **options) as running,
             running.client(await running.new_token(issuers=GRANTS)) as client,
         ):
-            wanted = {"issuer": "house-clients", "domain": "billing.example.com", "days": 2}
+            wanted = {"issuer": "private-client", "domain": "billing.example.com", "days": 2}
             with case("without the right"):
                 answers = await client.post("/api/v1/certificate", json=wanted), await client.get("/api/v1/issuers")
                 assert all("denies update on pki/sign/clients" in one.text for one in answers)
@@ -130,12 +130,12 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
                 done = await completed(("storage", "ca-signed", f"{tmp_path}/root.crl"), folder=running.folder, env={})
                 assert done.returncode == 0, done
             with case("revoked"):
-                told = (await client.get("/api/v1/issuers/house-clients/trust")).json()
+                told = (await client.get("/api/v1/issuers/private-client/trust")).json()
                 assert revoked_in(told) == []
                 assert told["revoked"].startswith(crl)
-                for gone in ("house-clients/billing.example.com", f"servers/{name}"):
+                for gone in ("private-client/billing.example.com", f"servers/{name}"):
                     (await client.delete(f"/api/v1/certificate/{gone}?revoke=true")).raise_for_status()
-                told = (await client.get("/api/v1/issuers/house-clients/trust")).json()
+                told = (await client.get("/api/v1/issuers/private-client/trust")).json()
                 assert set(revoked_in(told)) == {leaf(one).serial_number for one in (issued, unstored)}
             with case("ACME clients"):  # at the end, since some machines have none
                 await order_with_clients(running, tmp_path)

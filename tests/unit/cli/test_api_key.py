@@ -52,7 +52,7 @@ def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
     assert code == 0
     assert "The new API key of Anna, laptop" in said
     assert "accepts the new key instead of the old one once it reloads" in said
-    assert "Copy that file to 203.0.113.1, 203.0.113.2, too." in said
+    assert "Copy that file to the other nodes: 203.0.113.1, 203.0.113.2." in said
     second = shown(said)
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=second)
     _, said = run("common.api_key_hash", "-offline")
