@@ -53,7 +53,7 @@ async def test_a_field_that_will_be_ignored_is_told() -> None:
         ok, found = await findings(api, {**WISH, "sans": "www.example.com"})
         assert ok
         told = [one["detail"] for one in found if one["check"] == "request" and one["ok"] is None]
-        assert told == ["'sans' is not known, and will be ignored; did you mean 'san'?"]
+        assert told == ["unknown field 'sans' will be ignored; did you mean 'san'?"]
 
 
 async def test_a_record_that_has_to_be_created_is_told_as_a_line_of_a_zone_file() -> None:

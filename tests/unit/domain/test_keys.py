@@ -252,7 +252,7 @@ def test_a_request_signed_with_sha_1_says_so() -> None:
         (
             _csr("a.example", x509.DNSName("b.example")),
             "a.example",
-            r"SAN: \[\] - CSR domains: \[b.example\]\. The CSR has names that the request lacks: b.example\. Correct 'san'",
+            r"CSR domains: \[b.example\]\. The CSR has names that the request lacks: b.example\. Correct 'san'",
         ),
         (
             _csr("a.example"),

@@ -190,7 +190,7 @@ async def test_an_order_that_waits_for_its_csr_gives_way_to_a_certificate_that_h
     async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
 
         async def order() -> None:
-            with pytest.raises(IssuanceFailed, match="another certificate needs the order"):
+            with pytest.raises(IssuanceFailed, match="another certificate needs the same order"):
                 await issue(issuer, late=trio.sleep, client_lost=True)
 
         nursery.start_soon(order)

@@ -66,7 +66,7 @@ async def test_traces_that_could_not_be_removed_are_remembered_with_the_new_orde
             ca.faults = [lambda _: problem("malformed", 404)]
             await issue(issuer, solver=solver, placed=placed, resume=resume)
     assert OLD in placed[0].traces
-    assert any(line["event"] == "challenge of an earlier process not removed" for line in logs)
+    assert any("interrupted order could not be removed" in line["event"] for line in logs)
 
 
 async def test_old_traces_go_even_when_the_new_order_fails(tmp_path: Path, autojump_clock: MockClock) -> None:
