@@ -224,7 +224,7 @@ issuer:
 #     label: Example SSO                     # provider name on the login page. Default: OpenID Connect
 
 # ACME server: lets ACME clients such as certbot get certificates from this server, with External Account Binding (EAB)
-# credentials: docs/acme-server.md. Default: off.
+# credentials. See docs/acme-server.md. Default: off.
 # acme_server:
 #   url: "https://acme.example.com:8443"     # URL at which ACME clients reach this server
 #   listen_address: ":8443"                  # Default: the port in url, on all interfaces

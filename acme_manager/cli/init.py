@@ -25,6 +25,7 @@ from acme_manager.config.document import read_document
 from acme_manager.config.load import load
 from acme_manager.config.model import VAULT_PKI, Config, Flags, VaultConfig
 from acme_manager.dns.lookup import Lookup
+from acme_manager.domain.http_challenge import STORED_BUILTIN
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.errors import AcmeManagerError, wrong_flag, wrong_setting
@@ -363,7 +364,7 @@ def require_leading_here(config: Config, names: Sequence[str]) -> None:
     The server orders as soon as it knows the names, and what fails counts towards the CA's limits.
     """
     issuer = config.issuers[config.tls.issuer or next(iter(config.issuers))]
-    if issuer.dns_challenge or issuer.http_challenge != "kvring":
+    if issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN:
         return
     lookup, wanted = Lookup(config.dns), list(map(parse_identifier, names))
     for one in trio.run(look_at_addresses, lookup, wanted, HTTP01, None, leads_here):

@@ -22,6 +22,7 @@ from acme_manager.config.model import VAULT_PKI, DnsConfig, IssuerConfig, read_n
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.providers import ProviderInfo
 from acme_manager.dns.registry import Registry
+from acme_manager.domain.http_challenge import BUILTIN
 from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.errors import IN_FILE, ConfigInvalid, IssuanceFailed, IssuerUnavailable, wrong_flag
 from acme_manager.issuance.client import needs_binding
@@ -229,7 +230,7 @@ class Questions:
                 "For HTTP-01, proxy /.well-known/acme-challenge/ on port 80 of each domain to this server's port 8989."
             )
             print(f"Configuration examples for nginx, Apache, HAProxy and Caddy are in {manual('http-01.md')}.")
-            return {"http_challenge": "kvring"}, web
+            return {"http_challenge": BUILTIN}, web
         found = {name: value for name, value in choice.found_in(given).items() if name not in variables}
         found |= self._complete(choice, {**variables, **found})
         if choice.others() and not choice.found_in({**variables, **found}):

@@ -38,6 +38,19 @@ _KEPT = timedelta(days=7)  # after the next run was due: the worker may have bee
 
 Figures = Mapping[str, int]
 
+# Worker names are metric labels, so they stay the same. These workers have a clearer name in pages and alerts.
+_WORKER_TITLES = {
+    "audit upkeep": "audit log maintenance",
+    "cut-off revocations": "interrupted revocations",
+    "house CA": "private CA",
+    "left TXT records": "TXT record cleanup",
+    "limits": "rate limits",
+    "map upkeep": "cluster state maintenance",
+    "operations": "bulk operations",
+    "sightings": "discovery",
+    "storage picture": "index snapshot",
+}
+
 
 @attrs.frozen(kw_only=True)
 class WorkerRun:
@@ -56,8 +69,8 @@ class WorkerRun:
 
     @property
     def title(self) -> str:
-        """Its name for people, who know operations as bulk actions."""
-        return "bulk operations" if self.worker == "operations" else self.worker
+        """The worker's name in pages and alerts."""
+        return _WORKER_TITLES.get(self.worker, self.worker)
 
     @property
     def under_way(self) -> bool:

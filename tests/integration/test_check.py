@@ -28,8 +28,8 @@ RECORDS = {
 }
 FORBIDDEN = {
     "other": "is for a different CA",
-    "account": "is for a different account than ours (http",
-    "method": "does not allow the method dns-01",
+    "account": "is for a different ACME account than this server's (http",
+    "method": "does not allow the validation method dns-01",
     "nobody": "allows no CA",
 }
 ADD = re.compile(r"add the record: (?P<name>\S+)\. CAA (?P<value>.+)")

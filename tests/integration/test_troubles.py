@@ -238,7 +238,7 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
 
         with case("a value that the server takes, and that does not do what it says"):
             operator.edit(lambda config: config["issuer"]["web"].update(description="\u201cfor tests\u201d"))
-            async with operator.told("log", "node", "configuration refused by -config-check"):
+            async with operator.told("log", "node", "has a value that -config-check rejects"):
                 operator.edit(lambda config: config["issuer"]["web"].pop("description"))
 
         with case("a setting of an agent without effect"):

@@ -211,7 +211,7 @@ async def test_one_line_makes_nginx_serve_a_certificate_and_the_page_says_so(tmp
             before = {file: file.read_bytes() for file in host.folder.rglob("etc/*/*") if file.is_file()}
             again = await host.enter(line, "-yes")
             assert (again.returncode, len(again.stdout.splitlines())) == (1, 1), again.stdout
-            assert "has been used at" in again.stdout
+            assert "was already used at" in again.stdout
             assert {file: file.read_bytes() for file in host.folder.rglob("etc/*/*") if file.is_file()} == before
 
         with case("a second certificate"):

@@ -172,7 +172,7 @@ def test_config_check_refuses_members_of_storage_without_this_node(
     config.write_text(re.sub("vault: {.*?}", "embedded: {path: storage, members: [192.0.2.1]}", CONFIG))
     monkeypatch.setenv("ACME_MANAGER_STORAGE_SECRET", b64encode(bytes(32)).decode())
     assert server.main(["-config-check", "-ring.instance-addr=127.0.0.1"]) == 1
-    assert "storage.embedded.members: must include this node, which is 127.0.0.1" in capsys.readouterr().out
+    assert "storage.embedded.members: must include this node's address, 127.0.0.1" in capsys.readouterr().out
 
 
 def test_config_check_starts_the_program_of_a_provider(

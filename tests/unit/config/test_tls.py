@@ -40,8 +40,8 @@ def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("section", "where", "said"),
     [
-        ({"names": ["a.example"]}, "tls.secret", "is missing: 32 bytes in base64, the same on every node"),
-        ({"secret": "short"}, "tls.secret", "must be 32 bytes in base64"),
+        ({"names": ["a.example"]}, "tls.secret", "is missing: 32 random bytes in base64, the same on every node"),
+        ({"secret": "short"}, "tls.secret", "must be 32 random bytes in base64"),
         ({"secret": SECRET, "names": ["a b"]}, "tls.names", "must be domains and IP addresses"),
         ({"secret": SECRET, "names": "a.example"}, "tls.names", "must be a list"),
         ({"secret": SECRET, "issuer": "x"}, "tls.issuer", "'x' is not an issuer in this file"),

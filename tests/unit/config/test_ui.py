@@ -117,7 +117,7 @@ def test_a_wrong_value_is_named_with_what_would_be_right(tmp_path: Path, key: st
         ("issuer_url", None, "is missing: the identity provider's issuer URL"),
         ("issuer_url", "http://login.example", "must be an https URL"),
         ("issuer_url", "https://login.example?tenant=1", "without '?' and '#'"),
-        ("client_id", None, "is missing: the ID under which this server is registered"),
+        ("client_id", None, "is missing: the client ID under which this server is registered"),
         ("client_secret", 12345, "put it in quotes"),
         ("scopes", [], "must include 'openid'"),
         ("scopes", "openid", "must be a list, not text"),

@@ -95,7 +95,9 @@ def test_who_is_in_no_such_group_is_told_which_there_are_and_who_can_help() -> N
 
 
 def test_who_comes_without_any_group_is_told_where_they_were_looked_for() -> None:
-    with pytest.raises(LoginDenied, match=r"\(admins, .*\): .* none in the claim 'groups'\. Ask .* to one, or to send"):
+    with pytest.raises(
+        LoginDenied, match=r(r"\(admins, .*\): .* no groups in the claim 'groups'\. Ask .* allowed group, or to include")
+    ):
         rights_of(alice(), CONFIG)
 
 
@@ -118,8 +120,8 @@ def test_nobody_becomes_the_owner_of_the_server_s_own_certificates_by_a_name() -
 
 
 def test_nobody_becomes_the_owner_that_stands_for_a_group_by_a_name() -> None:
-    with pytest.raises(LoginDenied, match="stands for the group 'web-team', and you are not in it"):
+    with pytest.raises(LoginDenied, match="reserved for the group 'web-team', and you are not a member"):
         rights_of(alice(username="web"), WITH_OWN)
-    with pytest.raises(LoginDenied, match="stands for the group 'sellers', and you are not in it"):
+    with pytest.raises(LoginDenied, match="reserved for the group 'sellers', and you are not a member"):
         rights_with_teams(alice(username="shop"), WITH_OWN, {"shop": Team(groups=("sellers",))})
     assert rights_of(alice("web-team", username="web"), WITH_OWN).owner == "web"

@@ -125,7 +125,7 @@ def window_of(first: float, last: float, **more: str) -> RenewalState:
         (
             made(90, renewal_days="nonsense", renewal_date="x"),
             "window",
-            "20-30 days before expiry; its renewal_date can't",
+            "20-30 days before expiry; the stored renewal_date can't",
         ),
         (
             made(90, renewal_days="0-1"),

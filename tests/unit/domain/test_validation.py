@@ -81,7 +81,7 @@ def test_edit_may_keep_but_not_add_a_name_outside_name_constraints(private_ca):
     chain = certificate("", "a.example.com", "a.example.org") + constrained
 
     (tolerated,) = validate(chain, names, replaces=certificate("", "a.example.org"), private_ca=private_ca)
-    assert "may not certify a.example.org" in tolerated
-    with pytest.raises(CertificateRejected, match=r"may not certify a.example.org") as rejection:
+    assert "nameConstraints do not permit a.example.org" in tolerated
+    with pytest.raises(CertificateRejected, match=r"nameConstraints do not permit a.example.org") as rejection:
         validate(chain, names, replaces=certificate("", "a.example.com"), private_ca=private_ca)
     assert not rejection.value.ca_at_fault

@@ -333,7 +333,7 @@ async def test_a_renewal_that_brings_the_old_certificate_is_ordered_once_more_an
         stale = {f"/certificate/{number}": httpx.Response(200, text=old) for number in (2, 4, 5)}
         ca.always = lambda request: stale.get(request.url.path)
         assert split_chain((await issue(issuer, renewal)).chain)[0] != renewal.replaces
-        with pytest.raises(IssuanceFailed, match="has not issued a new certificate"):
+        with pytest.raises(IssuanceFailed, match="instead of issuing a new certificate"):
             await issue(issuer, renewal)
     assert len(ca.placed) == 5
 

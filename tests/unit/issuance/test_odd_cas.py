@@ -325,7 +325,7 @@ async def test_a_ca_that_says_nothing_to_a_challenge_has_heard_it_all_the_same(a
 
 async def test_an_order_in_a_state_of_the_cas_own_is_told_as_that(autojump_clock: MockClock) -> None:
     async with opened(FakeCa(order_says={"status": "on hold"})) as issuer:
-        with pytest.raises(IssuanceFailed, match="the order is in a state that RFC 8555 does not have"):
+        with pytest.raises(IssuanceFailed, match="the order is in a state that RFC 8555 does not define"):
             await issue(issuer)
 
 

@@ -53,11 +53,11 @@ DOMAINS, NETWORKS = [x509.DNSName("example.com")], [x509.IPAddress(ip_network("1
     ("wanted", "permitted", "excluded", "wrong"),
     [
         ("a.example.com, EXAMPLE.com, 192.0.2.1, spiffe://other/a", DOMAINS, None, ""),
-        ("a.example.com, badexample.com", DOMAINS, None, "may not certify badexample.com "),
+        ("a.example.com, badexample.com", DOMAINS, None, "nameConstraints do not permit badexample.com:"),
         ("a.example.com", [x509.DNSName(".example.com")], None, ""),
-        ("10.1.2.3, a.example.com", NETWORKS, DOMAINS, "may not certify a.example.com "),
+        ("10.1.2.3, a.example.com", NETWORKS, DOMAINS, "nameConstraints do not permit a.example.com:"),
         ("192.0.2.1", NETWORKS, None, "nameConstraints do not permit 192.0.2.1"),
-        ("a.example.com", None, [x509.DNSName("")], "may not certify a.example.com "),
+        ("a.example.com", None, [x509.DNSName("")], "nameConstraints do not permit a.example.com:"),
     ],
 )
 async def test_what_clients_refuse_because_of_its_root_is_not_issued(

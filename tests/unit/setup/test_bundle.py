@@ -26,7 +26,7 @@ def test_a_code_opens_only_what_it_has_sealed_and_may_be_typed_in_any_way() -> N
     assert typed.open(sealed) == b"secret"
     assert "secret" not in sealed
     for wrong in (other.seal(b"secret"), sealed[:-8], "ä", ""):
-        with pytest.raises(InvalidRequest, match="not what the other node has encrypted"):
+        with pytest.raises(InvalidRequest, match="can't be decrypted with this code"):
             code.open(wrong)
     for wrong in ("", "abcd", code.text + "a", code.text[:-1] + "9"):
         with pytest.raises(InvalidRequest, match="24 letters and digits"):

@@ -142,7 +142,7 @@ async def test_what_needs_a_restart_holds_the_whole_change_back(autojump_clock: 
     stage = Stage(FIRST)
     moved = attrs.evolve(SECOND, vault=attrs.evolve(VAULT, url="https://other", secret_id="t"))
     (line,) = await stage.look(moved)
-    assert line.endswith("before a restart storage.vault.url: https://vault -> https://other")
+    assert line.endswith("to apply the changes storage.vault.url: https://vault -> https://other")
     assert await stage.look() == []
     assert (stage.settings.config, stage.figures(), stage.shown("hash")) == (FIRST, (0, 0, 1), 0xA)
     await stage.look(BROKEN)

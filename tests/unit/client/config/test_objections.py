@@ -142,7 +142,7 @@ def test_zero_is_a_user_but_no_password(written: Path) -> None:
         ({}, [{**A, "post_cmd_run": "a \u2013now 'it\u2019s'"}], "certificate[0].post_cmd_run", "has '\u2013'"),
         ({"certificate_file_ext": "pem"}, [A], "common.certificate_file_ext", "'.pem'"),
         ({"certificate_dir_perm": 0o640}, [A], "common.certificate_dir_perm", "0700"),
-        ({"certificate_dir": "$HOME/certs"}, [A], "common.certificate_dir", "whole path"),
+        ({"certificate_dir": "$HOME/certs"}, [A], "common.certificate_dir", "absolute path"),
         ({}, [{**A, "name": "shop"}, {**B, "name": "shop.ca"}], "certificate[0] certificate[1]", "'shop.ca.crt'"),
         ({}, [{**A, "domain": "lan"}, {**B, "domain": "lan.ca"}], "certificate[0] certificate[1]", "'lan.ca.crt'"),
         ({"certificate_file_ext": ".p12"}, [{**A, "formats": ["pkcs12"]}], "certificate[0].formats", "extension"),

@@ -171,7 +171,7 @@ async def test_a_restore_goes_on_where_it_was_interrupted(storage: MemoryStorage
     for other.writes in (3, 1, 2):
         with pytest.raises(StorageUnavailable):
             await restore(content, other)
-        with pytest.raises(BackupInvalid, match="is being restored"):
+        with pytest.raises(BackupInvalid, match="a restore into this storage has not finished"):
             await saved(other)
     other.writes = 100
     await restore(content, other)
@@ -222,7 +222,7 @@ async def test_nothing_is_removed_while_a_leader_uses_it(storage: MemoryStorage,
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lead)
-        with pytest.raises(Conflict, match="'n1' leads a cluster that uses this storage"):
+        with pytest.raises(Conflict, match="'n1' is the leader of a cluster that uses this storage"):
             await restore(content, storage, replacing=True)
         nursery.cancel_scope.cancel()
     assert (await storage.get("tokens/alice/1")).value
@@ -265,9 +265,7 @@ async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, mo
     monkeypatch.setattr(formats, "NEWEST", newest + 1)
     content = await saved(storage)
     monkeypatch.setattr(formats, "NEWEST", newest)
-    with pytest.raises(
-        BackupInvalid, match=f"the backup has records of version {newest + 1}, .* up to version {newest}"
-    ):
+    with pytest.raises(BackupInvalid, match=f"the backup has data format {newest + 1}, .* formats up to {newest}"):
         (await read(content)).close()
     with pytest.raises(BackupInvalid, match=r"storage has format version"):
         await saved(storage)
