@@ -71,7 +71,7 @@ async def test_server_sends_no_upgrade_script_without_tls():
     async with open_api() as api:
         answer = await api.client.get("/install/agent/upgrade", headers={"Host": "acme.test"})
         script = await answer.get_data(as_text=True)
-    assert "this needs https" in script
+    assert "requires HTTPS" in script
     assert "install_package" not in script
 
 

@@ -142,7 +142,7 @@ async def test_the_message_about_an_action_becomes_its_result() -> None:
         note(api, KEPT.id.key, attempt("running", "ordered"))
         assert "The renewal has started" in (await admin.get(address)).id("said").text
         note(api, KEPT.id.key, attempt("issued", "ordered"))
-        assert (await admin.get(address)).id("said").text.startswith("Issued")
+        assert (await admin.get(address)).id("said").text == "The new certificate has been issued."
         known = RenewalState(leaf=KEPT.fingerprint, failures=2, error="no such zone", cause="dns")
         api.world.state.renewals.put(KEPT.id.key, known)
         note(api, KEPT.id.key, attempt("failed", "ordered", error="no such zone"))

@@ -163,7 +163,7 @@ async def test_revoking_wants_a_reason_and_the_name_and_says_who_serves_it() -> 
         assert "web2 Deploying" in page.id("hosts").text
         form = page.form("certificate-revoke")
         wrong = await alice.submit(form, confirm="example.com")
-        assert (wrong.status, wrong.wrong()) == (400, {"reason": "choose a reason"})
+        assert (wrong.status, wrong.wrong()) == (400, {"reason": "choose a reason for the revocation"})
         wrong = await alice.submit(form, reason="keyCompromise", confirm="example.org")
         assert (wrong.status, list(wrong.wrong())) == (400, ["confirm"])
         assert wrong.form("certificate-revoke").values["reason"] == "keyCompromise"

@@ -93,7 +93,7 @@ async def test_a_csr_is_pasted_as_it_is_and_other_fields_of_keys_do_not_count() 
     async with open_api() as api:
         alice, pem = await owner(api), base64.b64decode(csr_for("example.com")).decode()
         missing = await send(alice, key="csr")
-        assert (missing.status, missing.wrong()) == (400, {"csr": "paste the CSR"})
+        assert (missing.status, missing.wrong()) == (400, {"csr": "paste the CSR, or load it from a file"})
         assert (await send(alice, key="csr", csr=pem, key_type="RSA4096")).status == 303
         await api.settle()
         found = await api.services.certificates.get(EXAMPLE)

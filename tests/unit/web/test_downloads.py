@@ -113,7 +113,4 @@ async def test_a_key_that_was_made_on_its_host_is_not_offered() -> None:
         token = page.form("logout").values["form_token"]
         named = {"owner": "alice", "issuer": "test", "domain": "example.com", "form_token": token}
         assert (await alice.post("certificate-key", named)).status == 400
-        assert (
-            "get it from the host that generated the CSR"
-            in (await alice.post("certificate-pkcs12", {**named, "password": "x"})).said
-        )
+        assert "created on its host" in (await alice.post("certificate-pkcs12", {**named, "password": "x"})).said

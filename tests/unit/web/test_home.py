@@ -98,7 +98,7 @@ async def test_a_deleted_certificate_that_a_host_serves_has_a_date_and_a_way_bac
         page = await admin.get()
         (problem,) = wrong(page).values()
         assert entry_of("deleted").about("web-1", "example.com") in problem.text
-        assert "visitors notice in 60 days" in problem.text
+        assert "outage expected in 60 days" in problem.text
         assert page.root.one("h1").text.startswith("Outage expected in")
         await admin.submit(page.form("certificate-restore"))
         assert not (await admin.get()).id("wrong").all("li")
@@ -116,7 +116,7 @@ async def test_what_an_agent_has_imported_is_no_trouble_until_it_should_have_bee
             api.services.reports.take("alice", Report(host="web-1", certificates=(has,)))
             page = await admin.get()
             assert len(page.id("wrong").all("li")) == troubles, page.id("wrong").text
-            assert ("visitors notice in 13 days" in page.text) == bool(troubles)
+            assert ("outage expected in 13 days" in page.text) == bool(troubles)
 
 
 async def test_failures_with_one_cause_are_one_thing_with_its_reason_and_its_remedy() -> None:
@@ -239,9 +239,9 @@ async def test_what_visitors_notice_first_is_said_first_and_then_what_nobody_not
         assert titles[0].startswith("Expired ")
         assert "causing an outage" in wrong(page)[titles[0]].text
         assert titles[1] == "Storage is unavailable"
-        assert "visitors notice in" in wrong(page)[titles[1]].text
+        assert "outage expected in" in wrong(page)[titles[1]].text
         assert titles.index("The new config.yml can't be applied") > max(
-            number for number, title in enumerate(titles) if "visitors notice in" in wrong(page)[title].text
+            number for number, title in enumerate(titles) if "outage expected in" in wrong(page)[title].text
         )
 
 
@@ -263,7 +263,7 @@ async def test_what_is_wrong_with_the_node_is_said_in_plain_words() -> None:
         assert "This node can't reach the leader" in found
         api.world.cluster.leading = False
         page = await (await administrator(api)).get()
-        assert "visitors notice in" in wrong(page)["The cluster has no leader"].text
+        assert "outage expected in" in wrong(page)["The cluster has no leader"].text
         assert "no leader" in page.id("cluster").text
 
 

@@ -55,7 +55,8 @@ def install_script(packages: str) -> str:
         ({"dpkg": "echo riscv64"}, "https://acme.test has no package of the agent for this host (deb, riscv64)."),
         (
             {"curl": "exit 6"},
-            "The agent's package could not be downloaded from https://acme.test. Nothing has changed.",
+            "The agent's package could not be downloaded from https://acme.test. Nothing has changed. Check the"
+            " connection, and run the command again.",
         ),
         (
             {"apt-get": "echo 'Reading'; echo 'E: No python3'; exit 100"},

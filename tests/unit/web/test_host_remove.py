@@ -54,7 +54,7 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
 
         form = page.form("host-remove")
         assert "select at least one" in (await admin.submit(form, typed="alice")).said
-        chosen = values["With b.example"]
+        chosen = values["Machine with b.example"]
         assert (await admin.submit(form, typed="bob", machine=chosen)).wrong() == {"typed": "type 'alice' to confirm"}
         assert (await admin.submit(form, typed="alice", machine=f"{chosen}0")).status == 409
         done = await admin.follow(await admin.submit(form, typed="alice", machine=chosen))

@@ -107,7 +107,7 @@ async def test_a_host_stays_until_somebody_who_may_dismisses_it() -> None:
         assert (refused.status, "offline for 7 days" in refused.text) == (400, True)
         page = await alice.follow(await alice.submit(form))
         assert list(rows(page)) == ["two", "web-0", "web-2", "web-3"]
-        everything = next(form for form in page.root.all("form") if "2 silent hosts" in form.text)
+        everything = next(form for form in page.root.all("form") if "2 offline hosts" in form.text)
         assert list(rows(await alice.follow(await alice.submit(Form.read(everything))))) == ["two", "web-3"]
 
 

@@ -79,7 +79,7 @@ async def test_room_and_pauses_are_shown_with_when_there_is_more() -> None:
             "www.example.com · Certificates for the same names 0 of 5 left, one more available in 5 minutes",
             "Paused by the CA",
             "in 10 minutes",
-            "Preset “letsencrypt”",
+            "preset “letsencrypt”",
             "Renewals exempt from the limits on new orders",
         ):
             assert words in test.text
