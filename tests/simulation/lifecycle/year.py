@@ -99,7 +99,7 @@ def simulate(plan: Plan) -> Outcome:
     fast = mock.patch("acme_manager.structure._TURN", math.inf)  # or turns would depend on how fast this machine is
     few = mock.patch("acme_manager.services.leader.picture._FEW", 5)  # so that many pictures are made
     here = mock.patch.object(trio.to_thread, "run_sync", _run_here)
-    with pinned, fast, few, here, mock.patch("acme_manager.services.orders.issuing.make_key", make_key):
+    with pinned, fast, few, here, mock.patch("acme_manager.services.orders.key_reuse.make_key", make_key):
         scheduler._r.seed(plan.seed)
         outcome = trio.run(_Year(plan, rng).run, clock=virtual_clock())
     outcome.cpu = time.process_time() - began

@@ -135,7 +135,7 @@ async def test_a_key_that_takes_long_to_make_holds_up_nobody(monkeypatch: pytest
         makers.append(threading.current_thread())
         return make_key(KeyType.EC256)
 
-    monkeypatch.setattr("acme_manager.services.orders.issuing.make_key", make)
+    monkeypatch.setattr("acme_manager.services.orders.key_reuse.make_key", make)
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(key_type="rsa4096"))
     assert makers != [threading.main_thread()]
