@@ -242,7 +242,7 @@ def test_config_check_tries_the_files_for_tls_and_says_where_it_is_missing(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert server.main(["-config-check"]) == 0
-    assert "warning: tls: is missing: anyone on the way can read tokens" in capsys.readouterr().err
+    assert "warning: tls: is missing: anyone on the network path can read tokens" in capsys.readouterr().err
     config.write_text(f"{CONFIG}\ntls: {{cert_file: {config}, key_file: {config}}}\n")
     assert server.main(["-config-check"]) == 1
     assert capsys.readouterr().out.startswith(f"tls.cert_file: '{config}' contains no certificate in PEM, DER")

@@ -231,7 +231,7 @@ async def test_an_hour_without_an_answer_ends_the_wait_but_not_the_order(autojum
     async with opened(ca) as issuer:
         with capture_logs() as logs, pytest.raises(IssuerUnavailable):
             await issue(issuer, late=late, placed=placed)
-    assert "certificate not available yet" in {line["event"] for line in logs}
+    assert any("the order stays open" in line["event"] for line in logs)
     assert 3600 < elapsed() < 2 * 3600
     assert len(placed) == 1
 
