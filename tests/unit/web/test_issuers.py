@@ -11,6 +11,7 @@ from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DirectoryUnavailable, IssuerRateLimited, Problem
 from acme_manager.services.settings import Settings
 from tests.fakes.ca import MemoryCa
+from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import with_limits
@@ -46,6 +47,7 @@ async def test_the_root_of_a_ca_of_the_house_is_there_as_a_file() -> None:
         assert "Root certificate" not in card(await admin.get("issuers"), "test").text
         house = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
         settings_of(api).go_by(attrs.evolve(config, issuers={"test": house}))
+        vars(api.services)["private_cas"] = RecordingPrivateCas(api.world.cluster)
         (link,) = [
             one for one in card(await admin.get("issuers"), "test").all("a") if one.text == "Download root certificate"
         ]
