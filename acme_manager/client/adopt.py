@@ -69,13 +69,15 @@ class FoundCertificate:
 
 
 def find(folder: Path, password: str = "") -> Search:
-    """Search a folder and everything below it. Raises ImportRefused."""
-    if not folder.is_dir():
+    """Search a folder and everything below it, or a single file. Raises ImportRefused."""
+    if not (folder.is_dir() or folder.is_file()):
         raise ImportRefused(
-            f"{folder} is not a directory: give -import the directory where certbot, lego or acme.sh keeps its files"
+            f"there is no file or directory {folder}: give -import the directory where certbot, lego or acme.sh keeps "
+            "its files, or a PKCS#12 or PEM file with a certificate and its key"
         )
     search = Search(password)
-    for number, file in enumerate(files_below(folder, {VERSIONS}, search.troubles)):
+    files = files_below(folder, {VERSIONS}, search.troubles) if folder.is_dir() else [folder]
+    for number, file in enumerate(files):
         if number == _MOST_FILES:
             raise ImportRefused(
                 f"{folder} has more than {_MOST_FILES} files: give -import a directory that contains only certificates"

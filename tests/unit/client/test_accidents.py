@@ -294,10 +294,10 @@ async def test_a_misspelt_key_costs_no_name_and_no_certificate(host: Host, revok
     write(host, text)
     await host.run()
     write(host, text.replace("san:", "sann:"))
-    await keeps_everything(host, "a.example.com would be lost, but the configuration has an unknown key")
+    await keeps_everything(host, "a.example.com would be removed from the certificate and the configuration has an")
     write(host, text + "    key_type: ec384\n    ower: www\n")
     if revoke:
-        await keeps_everything(host, "the old certificate would be revoked, but the configuration has an unknown key")
+        await keeps_everything(host, "the old certificate would be revoked and the configuration has an unknown key")
     assert (await host.run()).code == (INCOMPLETE if revoke else OK)
     write(host, text + "    key_type: ec384\n")
     assert (await host.run()).code == OK

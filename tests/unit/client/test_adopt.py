@@ -178,8 +178,8 @@ def test_what_can_not_be_read_is_said_and_stops_nothing(tmp_path: Path) -> None:
     finding = find(tmp_path)
     assert len(finding.found) == 1
     assert {Path(one.partition(":")[0]).name for one in finding.troubles} == {"locked.key", "broken.crt"}
-    with pytest.raises(ImportRefused, match="is not a directory"):
-        find(tmp_path / "huge.pem")
+    with pytest.raises(ImportRefused, match="there is no file or directory"):
+        find(tmp_path / "missing")
 
 
 @pytest.fixture
@@ -339,6 +339,7 @@ def test_protected_files_are_imported_with_their_password(tmp_path: Path) -> Non
     assert (locked.found, locked.needs_password) == ({}, True)
     assert "the given password is wrong" in find(tmp_path, "other").troubles[0]
     assert [*find(tmp_path, "secret").found] == [frozenset(NAMES)]
+    assert [*find(tmp_path / "site.pfx", "secret").found] == [frozenset(NAMES)]
 
 
 @attrs.frozen(kw_only=True)

@@ -279,7 +279,7 @@ async def test_visitors_come_to_all_addresses_so_one_with_an_old_certificate_or_
         for host, other in theirs.items():
             await stack.enter_async_context(server(context(other), host=f"127.0.0.{host}", port=at.port))
         name, others = ServiceCheck(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
-        for last, wrong in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "that of shop.test")):
+        for last, wrong in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
             trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST, *others, last))  # nobody is at .4
             served = await look(name, "", pem(one))
             assert (served.ok, wrong in served.why) == (not wrong, True), served.why

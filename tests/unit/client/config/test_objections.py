@@ -138,8 +138,8 @@ def test_zero_is_a_user_but_no_password(written: Path) -> None:
     [
         ({"post_cmd_run": "systemctl reload nginx && touch done"}, [A], "common.post_cmd_run", "'&&'"),
         ({}, [{**A, "post_cmd_run": "a > b"}], "certificate[0].post_cmd_run", "cmd_shell"),
-        ({"cmd_shell": True, "post_cmd_run": "sh -c “a b”"}, [], "common.post_cmd_run", "has '“'"),
-        ({}, [{**A, "post_cmd_run": "a \u2013now 'it\u2019s'"}], "certificate[0].post_cmd_run", "has '\u2013'"),
+        ({"cmd_shell": True, "post_cmd_run": "sh -c “a b”"}, [], "common.post_cmd_run", "character '“'"),
+        ({}, [{**A, "post_cmd_run": "a \u2013now 'it\u2019s'"}], "certificate[0].post_cmd_run", "character '\u2013'"),
         ({"certificate_file_ext": "pem"}, [A], "common.certificate_file_ext", "'.pem'"),
         ({"certificate_dir_perm": 0o640}, [A], "common.certificate_dir_perm", "0700"),
         ({"certificate_dir": "$HOME/certs"}, [A], "common.certificate_dir", "absolute path"),

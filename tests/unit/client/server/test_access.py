@@ -263,7 +263,10 @@ def test_the_unit_s_file_is_read_each_time_and_an_agent_that_may_not_read_it_has
     ("settings", "advice"),
     [
         ({"for_setup": True}, "set -client.tls-cert-file and -client.tls-key-file for `setup`, and run it again"),
-        ({"client_certificate_file": "/host.crt"}, "refused /host.crt. Append the intermediate certificates"),
+        (
+            {"client_certificate_file": "/host.crt"},
+            "client certificate /host.crt. Append the intermediate certificates",
+        ),
     ],
 )
 def test_advice_about_a_client_certificate_depends_on_what_is_set(settings, advice):
