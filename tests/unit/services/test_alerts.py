@@ -116,7 +116,7 @@ async def test_a_token_that_runs_out_needs_nobody_once_there_is_another() -> Non
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
             assert await told(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
             found = world.services.alerts.of(await world.services.alerts.look(), None)
-            assert "Kim's laptop (token old) is refused then" in found["token old"].detail
+            assert "requests with token old (Kim's laptop) are rejected" in found["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
             assert await told(world) == {}
 
