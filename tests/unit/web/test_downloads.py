@@ -113,4 +113,6 @@ async def test_a_key_that_was_made_on_its_host_is_not_offered() -> None:
         token = page.form("logout").values["form_token"]
         named = {"owner": "alice", "issuer": "test", "domain": "example.com", "form_token": token}
         assert (await alice.post("certificate-key", named)).status == 400
-        assert "created on its host" in (await alice.post("certificate-pkcs12", {**named, "password": "x"})).said
+        assert (
+            "Create the file on the host" in (await alice.post("certificate-pkcs12", {**named, "password": "x"})).said
+        )

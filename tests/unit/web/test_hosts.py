@@ -43,7 +43,7 @@ async def test_it_lists_what_hosts_have_problems_first_and_finds_them_by_all_tha
         assert "2 certificates" in found["calm"]
         for q, names in (
             ("bob", ["mail"]),
-            ("old lb", ["lb-1"]),
+            ("outdated lb", ["lb-1"]),
             ("b.example", ["lb-1", "calm"]),
             ("1.2.3 cal", ["calm"]),
         ):

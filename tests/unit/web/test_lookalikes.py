@@ -27,7 +27,7 @@ async def test_a_new_one_is_refused_and_existing_ones_stay_apart() -> None:
         hidden = await api.client.post(
             PATH, json={"domain": "b.example", "issuer": "test", "name": "wEb"}, headers=limited
         )
-        assert "for another certificate: choose" in (await hidden.get_json())["detail"]
+        assert "name of another certificate: choose" in (await hidden.get_json())["detail"]
         form = (await alice.get("certificate-request")).form("certificate-request")
         typed = await alice.submit(form, domain="a.example", issuer="test", name="WEB")
         assert list(typed.wrong()) == ["name"]
