@@ -104,7 +104,7 @@ common:
   #     limits:                      # resource limits, see setrlimit(2). Default: none
   #       nofile: 64
 
-# Issuers: the CAs to order from. A request selects an issuer by its name, such as letsencrypt.
+# The CAs to order from. A request selects an issuer by its name, such as letsencrypt.
 issuer:
   letsencrypt:
     # ACME directory of the CA. Must be https; plain http is only allowed for loopback addresses. Required.

@@ -96,7 +96,7 @@ def test_who_is_in_no_such_group_is_told_which_there_are_and_who_can_help() -> N
 
 def test_who_comes_without_any_group_is_told_where_they_were_looked_for() -> None:
     with pytest.raises(
-        LoginDenied, match=r(r"\(admins, .*\): .* no groups in the claim 'groups'\. Ask .* allowed group, or to include")
+        LoginDenied, match=r"\(admins, .*\): .* no groups in the claim 'groups'\. Ask .* group, or to include"
     ):
         rights_of(alice(), CONFIG)
 

@@ -74,7 +74,7 @@ async def test_after_a_start_from_the_picture_deletions_are_remembered_until_all
                 await trio.sleep(10)
                 (told,) = runs.all()
                 assert told.under_way
-                assert told.figures["in all"] == 20
+                assert told.figures["certificates in total"] == 20
                 await trio.sleep(120)
                 assert (len(world.state.certificates), compared) == (19, [5])
                 (told,) = runs.all()

@@ -176,7 +176,7 @@ def test_too_much_is_refused_and_says_what_and_how_long(shelf: Shelf, monkeypatc
     many = (attrs.evolve(INSTALLED, serial="5" * 250, check="c" * 250),) * 1000
     with pytest.raises(InvalidRequest, match=r"has \d+ bytes; at most 524288 are allowed per host"):
         shelf.reports.take("alice", Report(host="a", certificates=many))
-    with pytest.raises(InvalidRequest, match=r"more than (\d+) bytes: use a shorter host name") as caught:
+    with pytest.raises(InvalidRequest, match=r"together exceed (\d+) bytes: use a shorter host name") as caught:
         shelf.reports.take("a" * 300, Report(host="b" * 250))
     most = int(re.findall(r"\d+", str(caught.value))[0])
     shelf.reports.take("a" * 300, Report(host="b" * (most - 300)))

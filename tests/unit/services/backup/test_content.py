@@ -267,7 +267,7 @@ async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, mo
     monkeypatch.setattr(formats, "NEWEST", newest)
     with pytest.raises(BackupInvalid, match=f"the backup has data format {newest + 1}, .* formats up to {newest}"):
         (await read(content)).close()
-    with pytest.raises(BackupInvalid, match=r"storage has format version"):
+    with pytest.raises(BackupInvalid, match=r"storage has data format"):
         await saved(storage)
 
 

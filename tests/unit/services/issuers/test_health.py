@@ -34,7 +34,7 @@ async def test_each_issuer_has_its_own_finding_and_a_slow_one_holds_up_no_other(
         health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
         await health.check_all()
         found = {one.error: one.directory for one in findings.all().values()}
-        assert found == {"the account is revoked": True, "no answer within 60 s": False}
+        assert found == {"the account is revoked": True, "the CA did not respond within 60 s": False}
         await health.check_all()
         assert [one.ok for one in findings.all().values()] == [True, True]
 

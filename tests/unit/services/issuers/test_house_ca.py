@@ -22,6 +22,6 @@ async def test_people_hear_of_a_list_that_ends_until_they_bring_another() -> Non
         assert await ending_lists(base) == {}
         for days in (1085, 1100):
             clock.at = NOW + timedelta(days=days)
-            assert "CN=Root ends on 23 Nov 2029" in str((await ending_lists(base))["expiry CRL"])
+            assert "CN=Root expires on 23 Nov 2029" in str((await ending_lists(base))["expiry CRL"])
         await use_intermediate(base.storage, base.prefix, revoked_by(root, key, clock.at), clock.at)
         assert await ending_lists(base) == {}

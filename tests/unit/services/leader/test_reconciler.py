@@ -218,7 +218,7 @@ async def test_who_asks_during_a_gentle_comparison_waits_for_a_quick_one_that_se
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: compare(gently=True))
             await trio.sleep(20)  # a third of it would take as long
-            assert world.reconciler.so_far() == {"certificates compared so far": 7, "in all": 30}
+            assert world.reconciler.so_far() == {"certificates compared so far": 7, "certificates in total": 30}
             await world.storage.purge(read[0])  # which it has read already
             began = trio.current_time()
             for _ in range(3):
@@ -259,7 +259,7 @@ async def test_what_differs_after_storage_went_back_is_told_by_every_node_for_a_
             "certificates that reappeared after deletion or revocation: 1 (alice/revoked); "
             "certificates reverted to an older version: 1 (alice/older); certificates lost: 1 (alice/lost); "
             f"tokens that reappeared after deletion or revocation: 1 (t-go); tokens lost: 1 ({token.id}). "
-            "Shown until 2026-11-25 12:00 UTC"
+            "This notice is shown until 2026-11-25 12:00 UTC"
         )
         told = {(one["key"], one["change"]) for one in logs if one["event"].startswith("record changed")}
         assert told >= {("alice/revoked", "back"), ("alice/older", "older"), ("alice/lost", "lost"), ("t-go", "back")}
