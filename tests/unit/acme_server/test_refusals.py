@@ -82,7 +82,7 @@ async def test_a_team_that_may_order_no_more_this_week_still_has_its_clients_ren
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
         answer, problem = await client.order("mail.example.com")
-        assert (answer.status_code, "'alice' may order 1 a week" in problem["detail"]) == (429, True)
+        assert (answer.status_code, "'alice' has a weekly order limit of 1" in problem["detail"]) == (429, True)
 
 
 async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,7 +150,7 @@ async def test_a_ca_that_is_away_is_named_unless_another_one_stands_in() -> None
                     "serverInternal",
                     "60",
                 )
-                assert "the CA 'test' is unavailable: the CA does not answer" in problem["detail"]
+                assert "the CA 'test' is unavailable, try again later: the CA does not answer" in problem["detail"]
 
 
 async def test_a_client_of_a_closed_ca_gets_its_certificate_where_that_was_moved_to() -> None:
@@ -195,7 +195,7 @@ async def test_a_limit_of_the_ca_is_told_before_the_order() -> None:
         house.world.budgets.refused("test", names, IssuerRateLimited("too many", said, retry_after=7200))
         answer, problem = await client.order("www.example.com")
         assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "7200")
-        assert "the CA 'test' would refuse this" in problem["detail"]
+        assert "would exceed a rate limit of the CA 'test'" in problem["detail"]
 
 
 async def test_the_limits_spare_what_the_ca_wants_renewed_now() -> None:
@@ -362,7 +362,7 @@ async def test_a_key_that_the_ca_is_known_to_refuse_is_refused_with_its_csr() ->
         wrong = csr_for("www.example.com", key=ec.generate_private_key(ec.SECP521R1()))
         answer, problem = await client.post(order["finalize"], {"csr": wrong})
         assert (answer.status_code, kind(problem)) == (400, "badCSR")
-        assert "does not accept keys of type ECDSA-521, only: ECDSA-256" in problem["detail"]
+        assert "does not accept keys of type ECDSA-521. Use one of: ECDSA-256" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
         assert order["status"] == "valid"
 

@@ -280,13 +280,13 @@ def _hs256() -> FakeProvider:
         (FakeProvider(claims={"exp": True}), "no valid time in the claim 'exp'"),
         (FakeProvider(claims={"exp": 1e300}), "no valid time in the claim 'exp'"),
         (FakeProvider(claims={"exp": float("nan")}), "no valid time in the claim 'exp'"),
-        (FakeProvider(claims={"iat": NOW.timestamp() + 61}), r"61 s in the future \('iat'\)"),
+        (FakeProvider(claims={"iat": NOW.timestamp() + 61}), r"61 s in the future \(claim 'iat'\)"),
         (FakeProvider(claims={"iat": None}), "no valid time in the claim 'iat'"),
-        (FakeProvider(claims={"nbf": NOW.timestamp() + 61}), r"61 s in the future \('nbf'\)"),
+        (FakeProvider(claims={"nbf": NOW.timestamp() + 61}), r"61 s in the future \(claim 'nbf'\)"),
         (FakeProvider(claims={"sub": None}), "does not identify a user"),
         (FakeProvider(claims={"sub": 5}), "does not identify a user"),
-        (FakeProvider(claims={"preferred_username": None}), "no name in 'preferred_username'"),
-        (FakeProvider(claims={"preferred_username": ""}), "no name in 'preferred_username'"),
+        (FakeProvider(claims={"preferred_username": None}), "no user name in the claim 'preferred_username'"),
+        (FakeProvider(claims={"preferred_username": ""}), "no user name in the claim 'preferred_username'"),
         (FakeProvider(claims={"groups": {"a": 1}}), "not a list of group names: set ui.oidc.groups_claim"),
         (FakeProvider(claims={"groups": [1]}), "not a list of group names"),
         (
@@ -360,7 +360,9 @@ async def test_an_address_that_nobody_has_verified_is_neither_a_name_nor_a_group
 
 
 async def test_a_code_is_good_for_who_has_asked_for_it_only(bench: Bench) -> None:
-    with pytest.raises(LoginFailed, match=r"its page was loaded twice \(invalid_grant: no such") as caught:
+    with pytest.raises(
+        LoginFailed, match=r"its page was loaded twice: log in again \(invalid_grant: no such"
+    ) as caught:
         await bench.log_in(verifier=new_attempt().verifier)
     assert_no_secret(bench, str(caught.value))
     assert "code-0" not in str(caught.value)
@@ -376,7 +378,7 @@ async def test_a_wrong_secret_is_told_as_that() -> None:
     ("answer", "message"),
     [
         (httpx.Response(200, json={"access_token": "access-token"}), "sent no ID token"),
-        (httpx.Response(403, text="<html>"), r"refused the login \(status 403\)"),
+        (httpx.Response(403, text="<html>"), r"refused the login: .* \(status 403\)"),
         (httpx.Response(400, json={"error": {"a": 1}, "error_description": "x\n" * 900}), "refused the login"),
     ],
 )
@@ -426,7 +428,7 @@ async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autoj
             {"issuer": f"{ISSUER}/"},
             "names the issuer 'https://login.example/realm/'; set ui.oidc.issuer_url to exactly that URL",
         ),
-        ({"issuer": None}, "its issuer is None"),
+        ({"issuer": None}, "names the issuer None"),
         ({"issuer": "https://login.example/{tenantid}/v2.0"}, "set ui.oidc.issuer_url to that URL with your tenant ID"),
         ({"token_endpoint": None}, "'token_endpoint' in its discovery document is not an https URL"),
         ({"token_endpoint": "http://login.example/token"}, "'token_endpoint'"),

@@ -170,7 +170,7 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
         await approvals.approve(await ask(world), ADMIN)
         await approvals.deny(await ask(world, "a.pay.example"), ADMIN)
         await ask(world, "b.pay.example")
-        with pytest.raises(NameNotAllowed, match="may have 2 pending or denied requests"):
+        with pytest.raises(NameNotAllowed, match="may have at most 2 pending or denied requests"):
             await world.certificates.request(ALICE, wish(domain="c.pay.example"))
         await ask(world, "b.pay.example")
         await ask(world, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))

@@ -30,12 +30,12 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
     [
         (
             {"domain": "blog.example"},
-            "'alice' may not request blog.example. Use the team's allowed names (*.shop.example)",
+            "'alice' may not request blog.example. Use the team's allowed names",
         ),
         ({"domain": "a.shop.example", "san": "blog.example"}, "may not request blog.example"),
         (
             {"domain": "a.shop.example", "issuer": "other"},
-            "may not use the issuer 'other'. Use one of the allowed issuers (test)",
+            "may not use the issuer 'other'. Use one of the allowed issuers",
         ),
     ],
 )

@@ -113,7 +113,7 @@ def test_a_registered_domain_has_a_budget_of_its_own(node: Node) -> None:
         node.order(f"{number}.shop.example.co.uk")
     assert node.wait("www.example.co.uk") == (LAG, "50 certificates per 7d for names under example.co.uk")
     assert node.wait("www.other.co.uk") == (0.0, "")
-    limit = r"issuer 'le'.*50 certificates per 7d for names under example\.co\.uk.*our bud"
+    limit = r"issuer 'le'.*50 certificates per 7d for names under example\.co\.uk.*le\.limits"
     with pytest.raises(BudgetSpent, match=limit):
         node.order("a.example.co.uk", "b.other.co.uk")
 

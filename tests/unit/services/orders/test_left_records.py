@@ -116,7 +116,7 @@ async def test_a_defect_in_a_provider_is_an_error_like_others(site: Site) -> Non
     with capture_logs() as logs:
         assert await leader.run_once() == {"removed": 0, "left": 1}
     failed, still = logs
-    assert (failed["event"], failed["provider"]) == ("provider failed", "memory")
+    assert ("provider failed" in failed["event"], failed["provider"]) == (True, "memory")
     assert ("removal will be retried" in still["event"], still["next_in"]) == (True, 60)
 
 
