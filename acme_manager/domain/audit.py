@@ -234,45 +234,47 @@ _CERTIFICATE, _OWNER, _TOKEN, _OPERATION, _ACCOUNT = (
     "certificate",
     "the owner",
     "ID of the token",
-    "ID of the operation",
+    "ID of the bulk operation",
     "ID of the account",
 )
 _APPROVAL = "the requesting owner and the name"
 _APPROVAL_DETAIL = "the issuer and the previous status"
-_SELECTION = "what is done, and to how many certificates"
+_SELECTION = "the action and the number of certificates"
 
 EVENTS: Mapping[str, AuditEvent] = {
     "certificate.request": AuditEvent("Requested a certificate", _CERTIFICATE),
-    "certificate.update": AuditEvent("Edited a certificate", _CERTIFICATE, "what has changed"),
+    "certificate.update": AuditEvent("Edited a certificate", _CERTIFICATE, "the changed fields"),
     "certificate.renew": AuditEvent("Renewed a certificate", _CERTIFICATE),
     "certificate.replace_key": AuditEvent(
         "Started to replace a key", _CERTIFICATE, "the reason, and the bulk operation"
     ),
-    "certificate.revoke": AuditEvent("Revoked a certificate", _CERTIFICATE, "the bulk action, and who began it"),
+    "certificate.revoke": AuditEvent("Revoked a certificate", _CERTIFICATE, "the bulk operation, and who started it"),
     "certificate.delete": AuditEvent("Deleted a certificate", _CERTIFICATE),
-    "certificate.label": AuditEvent("Changed the labels of many certificates", "", "which labels"),
+    "certificate.label": AuditEvent("Changed labels in bulk", "", "the added and removed labels"),
     "certificate.transfer": AuditEvent(
-        "Transferred a certificate to another owner", "certificate", "what it is now, and what it was before"
+        "Transferred a certificate to another owner", "certificate", "the new and the previous owner and name"
     ),
     "certificate.restore": AuditEvent("Restored a deleted certificate", _CERTIFICATE),
     "certificate.share": AuditEvent(
-        "Noticed that another owner has a name", "the certificate that had it", "the name, and the new certificate"
+        "Issued a certificate for a name that another owner also has",
+        "the existing certificate",
+        "the name, and the new certificate",
     ),
     "certificate.dismiss": AuditEvent("Dismissed a failed request", _CERTIFICATE),
     "key.download": AuditEvent("Downloaded a private key", _CERTIFICATE),
-    "key.read": AuditEvent("Fetched a private key", _CERTIFICATE),
-    "key.removed": AuditEvent("Removed a pasted private key", _CERTIFICATE, "where it was"),
-    "token.create": AuditEvent("Created a token", _TOKEN, "its owner, purpose and rights"),
-    "token.replace": AuditEvent("Replaced a token", _TOKEN, "what has changed"),
+    "key.read": AuditEvent("Read a private key through the API", _CERTIFICATE),
+    "key.removed": AuditEvent("Removed a pasted private key", _CERTIFICATE, "the field that contained the key"),
+    "token.create": AuditEvent("Created a token", _TOKEN, "the token's owner, name and permissions"),
+    "token.replace": AuditEvent("Replaced a token", _TOKEN, "the changed fields"),
     "token.rotate": AuditEvent("Rotated the secret of a token", _TOKEN),
-    "token.limit": AuditEvent("Restricted what a token sees", _TOKEN),
-    "token.renew": AuditEvent("Renewed its token", _TOKEN, "until when it is valid"),
-    "token.allow_renewal": AuditEvent("Changed for how long a token can be renewed", _TOKEN, "what has changed"),
-    "token.revoke": AuditEvent("Revoked a token", _TOKEN, "its owner and purpose"),
+    "token.limit": AuditEvent("Restricted the read access of a token", _TOKEN),
+    "token.renew": AuditEvent("Renewed a token", _TOKEN, "the new expiry date"),
+    "token.allow_renewal": AuditEvent("Changed the renewal period of a token", _TOKEN, "the changed fields"),
+    "token.revoke": AuditEvent("Revoked a token", _TOKEN, "the token's owner and name"),
     "token.expire": AuditEvent("Removed an expired token", _TOKEN),
-    "token.acme_key": AuditEvent("Looked at an ACME key", _TOKEN),
-    "team.change": AuditEvent("Created or edited a team", _OWNER, "what has changed"),
-    "team.remove": AuditEvent("Deleted a team", _OWNER, "its settings"),
+    "token.acme_key": AuditEvent("Viewed EAB credentials", _TOKEN),
+    "team.change": AuditEvent("Created or edited a team", _OWNER, "the changed fields"),
+    "team.remove": AuditEvent("Deleted a team", _OWNER, "the team's settings"),
     "team.answer": AuditEvent("Answered an approval request", _APPROVAL, "yes or no"),
     "approval.request": AuditEvent("Requested approval", _CERTIFICATE, "the protected names"),
     "approval.approve": AuditEvent("Approved a request", _APPROVAL, _APPROVAL_DETAIL),
@@ -282,58 +284,60 @@ EVENTS: Mapping[str, AuditEvent] = {
         "Registered an ACME client", "`token` and its ID; ID of the account if it waits for approval"
     ),
     "acme_account.approve": AuditEvent(
-        "Approved an ACME client", _ACCOUNT, "the token, its names and issuers, the program and its address"
+        "Approved an ACME client", _ACCOUNT, "the token, its names and issuers, the client and its IP address"
     ),
-    "acme_account.refuse": AuditEvent("Refused an ACME client", _ACCOUNT, "the program and its address"),
-    "acme_account.clear": AuditEvent("Cleared the list of waiting ACME clients", "", "how many were in it"),
+    "acme_account.refuse": AuditEvent("Denied an ACME client", _ACCOUNT, "the client and its IP address"),
+    "acme_account.clear": AuditEvent("Cleared the list of pending ACME clients", "", "the number of clients"),
     "acme_account.update": AuditEvent("Changed an ACME account", _ACCOUNT),
     "acme_account.change_key": AuditEvent("Changed the key of an ACME account", _ACCOUNT),
-    "acme_order.create": AuditEvent("Ordered as an ACME client", _CERTIFICATE),
-    "acme_order.finalize": AuditEvent("Completed an order as an ACME client", "ID of the order, if that was refused"),
-    "operation.start": AuditEvent("Started a bulk action", _OPERATION, _SELECTION),
-    "operation.pause": AuditEvent("Paused a bulk action", _OPERATION),
-    "operation.resume": AuditEvent("Resumed a bulk action", _OPERATION),
-    "operation.abort": AuditEvent("Aborted a bulk action", _OPERATION),
-    "storage.resync": AuditEvent("Compared with storage"),
-    "storage.accept": AuditEvent("Accepted another storage"),
-    "storage.backup": AuditEvent("Made a backup", "the file", "who can read it"),
-    "storage.ca": AuditEvent("Changed the CA of the house", "the file"),
+    "acme_order.create": AuditEvent("Created an ACME order", _CERTIFICATE),
+    "acme_order.finalize": AuditEvent("Finalized an ACME order", "ID of the order, if the request was denied"),
+    "operation.start": AuditEvent("Started a bulk operation", _OPERATION, _SELECTION),
+    "operation.pause": AuditEvent("Paused a bulk operation", _OPERATION),
+    "operation.resume": AuditEvent("Resumed a bulk operation", _OPERATION),
+    "operation.abort": AuditEvent("Aborted a bulk operation", _OPERATION),
+    "storage.resync": AuditEvent("Resynced with storage"),
+    "storage.accept": AuditEvent("Accepted a different storage for the cluster"),
+    "storage.backup": AuditEvent("Created a backup", "the file", "who can decrypt the backup"),
+    "storage.ca": AuditEvent("Changed the private CA", "the file"),
     "storage.snapshot": AuditEvent("Saved a snapshot of the storage", "the file"),
     "storage.restore": AuditEvent("Restored the storage", "the file", "when the backup was made"),
     "storage.create": AuditEvent("Created the storage without all members", detail="the members that were missing"),
-    "storage.reset": AuditEvent("Set a node's copy of the storage aside", "where it is"),
+    "storage.reset": AuditEvent("Reset a node's copy of the storage", "location of the old copy"),
     "storage.forget": AuditEvent("Removed a node from the storage", "address of the node"),
     "issuer.revoke": AuditEvent(
         "Revoked a certificate of a private CA", "name of the issuer", "the serial number and the subject"
     ),
     "issuer.restore_revocations": AuditEvent(
-        "Restored revocations from an earlier CRL", "name of the issuer", "how many serial numbers"
+        "Restored revocations from an earlier CRL", "name of the issuer", "the number of serial numbers"
     ),
     "issuer.add_root": AuditEvent("Created a new root of the private CA", "name of the issuer"),
     "issuer.retire_root": AuditEvent("Retired a root of a private CA", "name of the issuer", "subject and fingerprint"),
-    "issuer.roll_over": AuditEvent("Changed the key of our account at a CA", "name of the issuer"),
-    "host.dismiss": AuditEvent("Dismissed a host", "owner and name of the host, or `silent hosts`"),
-    "finding.add": AuditEvent("Reported certificates from a file"),
-    "finding.leave": AuditEvent("Said that a certificate of others is known", "its names", "why, and until when"),
-    "host.redeliver": AuditEvent("Had a destination get its certificates again", "its owner and name"),
-    "host.lock_out": AuditEvent("Locked a host out", "its owner and name", "the reason, and what is revoked"),
-    "host.invite": AuditEvent("Made a code that lets a host in", "the certificate that it is for"),
-    "host.join": AuditEvent("Let a host in with a code", "its name", "the rights of its token"),
-    "notification.test": AuditEvent("Tested the notifications", "name of the receiver"),
-    "problem.begin": AuditEvent("Noticed a problem", detail="what an administrator would be told"),
-    "problem.end": AuditEvent("Noticed that a problem was over", detail="which, and whether it was solved"),
+    "issuer.roll_over": AuditEvent("Rotated the ACME account key at a CA", "name of the issuer"),
+    "host.dismiss": AuditEvent("Removed a host from the list", "owner and name of the host, or `silent hosts`"),
+    "finding.add": AuditEvent("Imported discovered certificates from a file"),
+    "finding.leave": AuditEvent(
+        "Ignored a discovered certificate", "the certificate's names", "the reason and the end date"
+    ),
+    "host.redeliver": AuditEvent("Requested redeployment to a destination", "owner and name of the host"),
+    "host.lock_out": AuditEvent("Locked a host out", "owner and name of the host", "the reason, and what is revoked"),
+    "host.invite": AuditEvent("Created an enrollment token", "the certificate to install"),
+    "host.join": AuditEvent("Enrolled a host", "name of the host", "the permissions of the host's token"),
+    "notification.test": AuditEvent("Sent a test notification", "name of the receiver"),
+    "problem.begin": AuditEvent("Opened an alert", detail="the text of the alert"),
+    "problem.end": AuditEvent("Closed an alert", detail="the alert, and whether it was resolved"),
     "dns.test": AuditEvent("Tested a DNS zone", "provider and domain"),
-    "ring.forget": AuditEvent("Forgot a node", "name of the node"),
-    "ring.invite": AuditEvent("Invited nodes", "their addresses"),
-    "ring.join": AuditEvent("Let a node join", "the address that it was invited with"),
-    "config.reload": AuditEvent("Applied a changed configuration", "`config.yml`", "which keys have changed"),
-    "api_key.replace": AuditEvent("Replaced an API key", "its purpose"),
-    "api_key.end": AuditEvent("Ended the API keys that were replaced before"),
-    "api_key.add": AuditEvent("Found a new API key in the configuration", "its purpose"),
-    "api_key.refused": AuditEvent("Tried to read with a wrong API key"),
-    "api_key.remove": AuditEvent("Found that an API key was removed from the configuration", "its purpose"),
+    "ring.forget": AuditEvent("Removed a node from the cluster", "name of the node"),
+    "ring.invite": AuditEvent("Invited nodes", "addresses of the nodes"),
+    "ring.join": AuditEvent("Added a node to the cluster", "the invited address"),
+    "config.reload": AuditEvent("Applied a changed configuration", "`config.yml`", "the changed settings"),
+    "api_key.replace": AuditEvent("Rotated an API key", "name of the API key"),
+    "api_key.end": AuditEvent("Revoked the previous API keys"),
+    "api_key.add": AuditEvent("Detected a new API key in the configuration", "name of the API key"),
+    "api_key.refused": AuditEvent("Tried to read with an invalid API key"),
+    "api_key.remove": AuditEvent("Detected that an API key was removed from the configuration", "name of the API key"),
     "login": AuditEvent("Logged in"),
-    "login.refused": AuditEvent("Tried to log in"),
+    "login.refused": AuditEvent("Failed to log in"),
     "logout": AuditEvent("Logged out"),
 }
 """Every action. Their names never change: programs that read the log rely on them. The manual lists them, too."""
@@ -424,23 +428,24 @@ class ChainCheck:
         """Check what is stored in the place of segment `number`."""
         self.last = number
         if record is None:
-            self._note(number, "it is missing")
+            self._note(number, "the segment is missing")
             self._digest = None
             return
         entries = record.get("entries")
         self.segments, self.entries = self.segments + 1, self.entries + len(entries_of(record))
         if record.get("number") != number:
-            self._note(number, f"another segment is in its place, number {record.get('number')}")
+            self._note(number, f"the segment was replaced by segment {record.get('number')}")
         elif not isinstance(entries, list) or len(entries_of(record)) != len(entries):
-            self._note(number, "it has unreadable entries")
+            self._note(number, "the segment has unreadable entries")
         if self._digest is not None and record.get("before") != self._digest:
-            self._note(number, "the previous segment, or the digest of it in this one, has been changed")
+            self._note(number, "the previous segment, or its hash in this segment, has been changed")
         self._digest = digest(record)
 
     def end(self, expected: str) -> None:
         """Check that the last segment has the digest that the head expects."""
         if self._digest is not None and self._digest != expected:
-            self.breaks[MOST_BREAKS - 1 :] = [ChainBreak(self.last, "it is not the segment that was written last")]
+            mismatch = ChainBreak(self.last, "the segment does not match the latest recorded hash")
+            self.breaks[MOST_BREAKS - 1 :] = [mismatch]
 
     def _note(self, number: int, words: str) -> None:
         if len(self.breaks) < MOST_BREAKS:

@@ -293,13 +293,16 @@ def demands_on(operations: Iterable[Operation], certificate: Certificate, state:
     doomed = next((one for one in found if one.kind is OperationKind.REVOKE), None)
     held = ""
     if doomed is not None:
-        held = f"bulk action {doomed.id} revokes it"
+        held = f"bulk operation {doomed.id} will revoke this certificate"
     elif keyless is not None:
-        held = f"bulk action {keyless.id} requires a new key: an agent makes one in its next run, others send a CSR"
+        held = (
+            f"bulk operation {keyless.id} requires a new key: agents generate the key in their next run,"
+            " other clients must submit a new CSR"
+        )
     reasons = [Reason.superseded if one.reason is None else one.reason for one in found if one.revoke]
     first = min(renewing, key=lambda one: one.turn_of(certificate), default=None)
     return Demands(
-        forced=f"bulk action {first.id}: {first.kind}" if first and not held else "",
+        forced=f"bulk operation {first.id}: {first.kind}" if first and not held else "",
         turn=first.turn_of(certificate) if first else 0,
         calm=first is not None and first.calm,
         held=held,
@@ -344,14 +347,14 @@ def check_selector(selector: Selector) -> None:
     if selector.empty:
         raise InvalidRequest("nothing is selected: specify a selection, or 'all' to select everything", "all")
     if selector.all and selector != Selector(all=True):
-        raise InvalidRequest("'all' selects everything: leave it out, or leave out the other selectors", "all")
+        raise InvalidRequest("'all' selects everything: remove either 'all' or the other selectors", "all")
     lists = {name: value for name, value in attrs.asdict(selector, recurse=False).items() if isinstance(value, tuple)}
     if where := next((name for name, texts in lists.items() if not all(map(str.strip, texts))), ""):
-        raise InvalidRequest(f"'{where}' has an empty text, which could select too much: leave it out", where)
+        raise InvalidRequest(f"'{where}' has an empty value, which could select too much: remove that value", where)
     size = sum(sum(map(size_of, one)) for one in lists.values())
     if size > SELECTION_TEXT:
         raise InvalidRequest(
-            f"the selection has {size} bytes; at most {SELECTION_TEXT} are allowed: start several, for a part each"
+            f"the selection has {size} bytes; at most {SELECTION_TEXT} are allowed: split it into several operations"
         )
     check_effort(selector.names, "names")
 

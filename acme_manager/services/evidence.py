@@ -44,6 +44,11 @@ _OTHERS = {Verdict.UNKNOWN, Verdict.KNOWN}
 LOOKS_BACK = 90  # days
 LIFETIMES = (100, 47)  # days: the longest that browsers accept from 15 March 2027, and from 15 March 2029
 _BOTH = "client auth, server auth"
+_EXPORT_LABELS = {
+    EVENTS["host.redeliver"].words: "Had a destination get its certificates again",
+    EVENTS["operation.start"].words: "Started a bulk action",
+}
+"""The labels of manual actions in the CSV and CycloneDX exports, where they differ. Scripts match on these labels."""
 _SPANS = (0, *LIFETIMES)  # see Pace
 _BY_HAND = (
     "certificate.renew",
@@ -138,7 +143,8 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
         groups = {"certificates": {"all": self.total, "not read": self.unread}, "automation": self.automation}
         groups["found elsewhere"] = self.elsewhere
         groups["discovered key"] = self.discovered_keys
-        for name, values in {**groups, f"by hand in {LOOKS_BACK} days": self.by_hand, **self.counts}.items():
+        manual_actions = {_EXPORT_LABELS.get(label, label): number for label, number in self.by_hand.items()}
+        for name, values in {**groups, f"by hand in {LOOKS_BACK} days": manual_actions, **self.counts}.items():
             for value, number in values.items():
                 yield name, value, number
         for one in self.paces:

@@ -45,7 +45,7 @@ async def clients() -> Response:
 async def approve_client(_viewer: Viewer, form: Form) -> Response:
     """Give a client the rights of a token."""
     if not form["token"]:
-        raise InvalidRequest("choose the token whose rights the client gets", "token")
+        raise InvalidRequest("select the token whose permissions the ACME client should get", "token")
     await approve(form["account"], form["token"])
     return go_to("acme-clients", said="client-approved")
 

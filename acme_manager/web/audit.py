@@ -25,15 +25,15 @@ routes = Blueprint("ui_audit", __name__, url_prefix="/ui")
 
 _PAGE = 50
 _KINDS = (
-    ("", "everything"),
+    ("", "all events"),
     ("changes", "changes"),
     ("certificate", "certificates"),
     ("key", "private keys"),
     ("token", "tokens"),
     ("api_key", "API keys"),
-    ("operation", "bulk actions"),
+    ("operation", "bulk operations"),
     ("login", "logins"),
-    ("ring", "the cluster"),
+    ("ring", "cluster"),
     ("storage", "storage"),
     ("config", "configuration"),
     ("acme", "ACME clients"),
@@ -105,7 +105,7 @@ def _spans(now: datetime) -> Sequence[tuple[str, dict[str, str]]]:
         ("Any time", {"from": "", "to": ""}),
         ("Today", {"from": ago[0], "to": ago[0]}),
         ("Yesterday", {"from": ago[1], "to": ago[1]}),
-        ("7 days", {"from": ago[6], "to": ago[0]}),
+        ("Last 7 days", {"from": ago[6], "to": ago[0]}),
     )
 
 

@@ -125,9 +125,9 @@ async def forget_page(viewer: Viewer, form: Form, error: BaseException | None) -
     seen = ClusterState()
     member = next((one for one in seen.members if one.name == form["name"]), None)
     if member is None:
-        raise NotFound(f"there is no member '{form['name']}'")
+        raise NotFound(f"the cluster has no node '{form['name']}'; the Cluster page lists all nodes")
     if not member.gone and error is None:
-        raise Conflict(f"the member '{member.name}' is {member.state}; stop it first, and wait until it is down")
+        raise Conflict(f"the node '{member.name}' is {member.state}; to remove it, stop it and wait until it is down")
     return await page(
         "cluster_forget.html",
         viewer,
@@ -193,7 +193,7 @@ def describe(nodes: Sequence[MemberRow]) -> str:
     voters = [node for node in nodes if node.voter]
     there = sum(node.state == "alive" for node in voters)
     parts = [
-        f"A ring of {len(nodes)} node{'' if len(nodes) == 1 else 's'}",
+        f"A cluster of {len(nodes)} node{'' if len(nodes) == 1 else 's'}",
         f"{leaders[0]} is the leader" if leaders else "there is no leader",
         f"{there} of {len(voters)} voters are up and {len(voters) // 2 + 1} are needed",
     ]

@@ -250,7 +250,7 @@ async def test(viewer: Viewer, form: Form) -> Response:
     domain = parse_identifier(bare_name(form["domain"])).base
     current_request().audited = f"{provider}:{domain}"
     if not provider:
-        raise InvalidRequest("choose a provider", "provider")
+        raise InvalidRequest("select the DNS provider to test", "provider")
     sets = known.settings.config.dns_credentials
     allowed = sets[provider].owners[:1] if provider in sets else ()
     try:
@@ -258,7 +258,10 @@ async def test(viewer: Viewer, form: Form) -> Response:
             owner = form.sent.get("owner", "") or "".join(allowed)
             await try_record(known.request_choices.dns, provider, domain, steps.append, owner)
     except trio.TooSlowError:
-        error = f"It has taken longer than {_PATIENCE:g} seconds. Its record is removed again."
+        error = (
+            f"The test timed out after {_PATIENCE:g} seconds, and the test record is being removed."
+            " Check that this server can reach the DNS provider and the zone's name servers."
+        )
     except AcmeManagerError as failure:
         error = str(failure)
     current_request().failure = error

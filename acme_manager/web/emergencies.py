@@ -67,7 +67,10 @@ async def lock_out_host(viewer: Viewer, form: Form) -> Response:
     if form["known"] != _summary(plan):
         raise Conflict("the host's tokens or certificates have changed: check the lists below, and confirm again")
     if plan.hosts_sharing_tokens and not form.ticked("revoke_shared_tokens"):
-        raise InvalidRequest("confirm that the other hosts lose their token too", "revoke_shared_tokens")
+        raise InvalidRequest(
+            "select the checkbox to confirm that other hosts with the same token lose access too",
+            "revoke_shared_tokens",
+        )
     form.require_typed(plan.report.report.host)
     await lock_out(plan, reason)
     return go_to("hosts", said="locked-out")

@@ -44,7 +44,7 @@ EXTENSION = "acme_manager_logins"
 _PAGE = re.compile(r"(\./|[a-z][a-z-]*)(\?[!-\"$-\[\]-~]*)?")  # one of ours: no path, no host, and safe in a header
 _PATIENCE = 2.0  # seconds to wait for the provider's logout URL
 _MARK = re.compile(r"[\w-]{20,64}")
-_NO_COOKIE = "this browser has not started a login, or keeps no cookies from this address: log in at {}/ui/"
+_NO_COOKIE = "the login cookie is missing: allow cookies for this site, and log in again at {}/ui/"
 _log = structlog.get_logger(__name__)
 
 _ATTEMPTS = "acme_manager_oidc"
@@ -58,7 +58,7 @@ class Logins:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.throttle = Throttle()
-        outcomes = Counter(f"{PREFIX}_ui_logins", "Log-ins at the web UI", ["outcome"], registry=registry)
+        outcomes = Counter(f"{PREFIX}_ui_logins", "Web UI logins, by outcome", ["outcome"], registry=registry)
         self.outcomes = from_zero(outcomes, ["ok", "refused", "throttled"])
 
 
@@ -166,7 +166,7 @@ def check_throttle() -> None:
     """Raise RateLimited after too many failed logins."""
     wait = logins().throttle.wait(*current_source(), trio.current_time())
     if wait > 0:
-        raise RateLimited(f"too many failed logins from your address: wait {wait + 0.5:.0f} s", wait)
+        raise RateLimited(f"too many failed logins from your IP address: try again in {wait + 0.5:.0f} s", wait)
 
 
 def note_failure(error: AcmeManagerError) -> None:
@@ -303,7 +303,7 @@ async def _is_settled() -> bool:
 async def change_owner(viewer: Viewer, form: Form) -> Response:
     """Go on as another owner, of those whose groups the user is in."""
     if viewer.session is None:
-        raise LoginDenied("only people who log in with OpenID Connect can change their owner")
+        raise LoginDenied("to switch to another owner, log in with single sign-on (SSO) first")
     return await enter(services().sessions.as_owner(viewer.session, form["owner"]), own_page(form["next"]))
 
 
@@ -326,14 +326,14 @@ async def _kept() -> Mapping[str, Any]:
         raise LoginFailed(_NO_COOKIE.format(server_address()))
     kept = next((one for one in attempts if one["state"] == state), attempts[0])
     if int(kept["until"]) < milliseconds(services().clock.now()):
-        raise LoginFailed(f"the login took longer than {_LASTS // 60} minutes")
+        raise LoginFailed(f"the login took longer than {_LASTS // 60} minutes: log in again")
     return kept
 
 
 def _configured() -> OidcConfig:
     config = services().settings.config.ui.oidc
     if config is None:
-        raise LoginFailed("OpenID Connect is not configured here (ui.oidc)")
+        raise LoginFailed("single sign-on is not configured (ui.oidc): log in with the API key or a token")
     return config
 
 

@@ -60,7 +60,7 @@ def _address(to: str) -> str:
     scheme, _, rest = to.partition("://")
     if not scheme.startswith("mailto") or not rest:
         return scheme
-    return f"e-mail to {', '.join(parse_qs(rest.partition('?')[2]).get('to', ['the sender']))}"
+    return f"email to {', '.join(parse_qs(rest.partition('?')[2]).get('to', ['the sender']))}"
 
 
 def _receiver(one: Receiver) -> dict[str, Any]:

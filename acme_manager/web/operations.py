@@ -33,7 +33,7 @@ from acme_manager.web.forms import Form, form_page, submitted
 from acme_manager.web.hosts import Machine
 from acme_manager.web.page import go_to, page, page_or_json, wait_for_copy
 from acme_manager.web.viewer import Viewer, find_overseer
-from acme_manager.web.words import REASONS, instant
+from acme_manager.web.words import REASONS, count, instant
 
 routes = Blueprint("ui_operations", __name__, url_prefix="/ui")
 
@@ -49,10 +49,10 @@ LABELS = {
     "same_key": "Reuse keys",
     "to": "New issuer",
     "new_key_type": "New key type",
-    "days": "Days",
-    "any_time": "At any time",
-    "share": "Share",
-    "end_tokens": "Who can read the new keys",
+    "days": "Spread over days",
+    "any_time": "Ignore renewal windows and freezes",
+    "share": "Drill percentage",
+    "end_tokens": "Tokens that can read the new keys",
     _TYPED: "Confirmation",
 }
 _BETWEEN = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"[,;\t\n]+")}
@@ -236,7 +236,9 @@ async def start(_viewer: Viewer, form: Form) -> Response:
     draft, known = Draft.read(form), services().operations
     total = len((await known.survey(draft.chosen, draft.params)).left)
     if form[_TYPED].replace(",", "").replace(" ", "") != str(total):
-        raise InvalidRequest(f"the number is {total} now", _TYPED)
+        raise InvalidRequest(
+            f"the selection currently has {count(total, 'certificate')}: type {total} to confirm", _TYPED
+        )
     begun, _ = await begin_noted(draft.chosen, draft.params)
     return go_to("operation", id=begun.id, said="started")
 

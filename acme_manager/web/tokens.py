@@ -222,7 +222,7 @@ def _allowed(viewer: Viewer, params: TokenParams) -> TokenParams:
     if viewer.admin:
         return params
     if not params.duration:
-        raise InvalidRequest("a token that a team makes has to end: say how long it is valid, such as 90d", "duration")
+        raise InvalidRequest("a team's token must expire: enter a duration such as 90d in 'Valid for'", "duration")
     if params.rate_limit_window or params.rate_limit_max_requests:
         raise InvalidRequest("only administrators can set the rate limit of a token", "rate_limit_max_requests")
     return attrs.evolve(params, purpose=with_maker(params.purpose, viewer.name))

@@ -93,7 +93,7 @@ def _take_all(browser: Browser, stage: Stage, folder: Path) -> list[str]:
             _take(person, folder, f"{name}{look}", address)
     for name, text in {"token-replace": "Replace the token of web", "token-revoke": "Revoke the token of web"}.items():
         desk.go("tokens")
-        desk.page.get_by_text("Change the token of web").click()
+        desk.page.get_by_text("Actions for the token of web").click()
         desk.page.get_by_role("link", name=text).click()
         _take(desk, folder, name)
     for name, (address, text) in _BEHIND_LINKS.items():

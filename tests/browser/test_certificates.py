@@ -78,7 +78,7 @@ def test_a_first_certificate_gets_from_an_empty_form_onto_a_host(
     page.get_by_text("Manual installation").click()
     page.get_by_role("link", name="Create a token for first").click()
     page.get_by_role("button", name="Create token").click()
-    expect(page.get_by_text("Copy it now")).to_be_visible()
+    expect(page.get_by_text("Copy the token now")).to_be_visible()
     assert admin.clicks() == 4
     assert violations(page) == []
 
@@ -130,7 +130,7 @@ def test_a_zone_that_fails_is_tested_with_a_real_record_where_its_problem_is_sho
     page.get_by_role("link", name="Back").click()
     page.get_by_label("Domain").fill("www.example.test")
     page.get_by_role("button", name="Test", exact=True).click()
-    expect(page.get_by_text("It works")).to_be_visible()
+    expect(page.get_by_text("The DNS test passed")).to_be_visible()
     expect(page.locator("#steps")).to_contain_text("removed")
 
 
@@ -141,7 +141,7 @@ def test_certificates_leave_a_ca_with_a_few_clicks_and_stay_where_they_are(
     behind.call(request, behind.value, "moving.example.test")
     admin.go("operations")
     admin.clicks()
-    page.get_by_role("link", name="We want to leave a CA").click()
+    page.get_by_role("link", name="Migrate to another CA").click()
     page.get_by_label("Names").fill("moving.example.test")
     page.get_by_label("New issuer").select_option("web")
     page.get_by_role("button", name="Preview").click()

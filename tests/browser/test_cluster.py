@@ -29,7 +29,7 @@ def test_a_node_that_dies_is_shown_without_reloading(admin: Person, behind: Back
         admin.stay()
         expect(row.locator(".status.bad, .status.warn").first).to_be_visible()
         assert admin.stayed()
-        page.get_by_role("link", name=f"Forget {victim.name}").click()
+        page.get_by_role("link", name=f"Remove {victim.name}").click()
         expect(page.get_by_role("heading", level=1)).to_contain_text(victim.name)
         assert violations(page) == []
         page.go_back()

@@ -23,11 +23,11 @@ def test_a_token_is_shown_once_opens_the_api_and_is_revoked(admin: Person, behin
     page.get_by_role("link", name="Tokens", exact=True).click()
     page.get_by_role("link", name="New token").click()
     page.get_by_label("Owner").fill("tokentest")
-    page.get_by_label("Purpose").fill("Anna, laptop")
+    page.get_by_label("Name (optional)").fill("Anna, laptop")
     page.get_by_label("create: request certificates").check()
     page.get_by_label("Allowed names").fill("*.shop.example.test")
     page.get_by_role("button", name="Create token").click()
-    expect(page.get_by_text("Copy it now")).to_be_visible()
+    expect(page.get_by_text("Copy the token now")).to_be_visible()
     assert admin.clicks() == 4
     expect(page.locator(".facts", has_text="Restricted to")).to_contain_text("*.shop.example.test")
     page.get_by_role("button", name="Copy").click()
@@ -36,8 +36,8 @@ def test_a_token_is_shown_once_opens_the_api_and_is_revoked(admin: Person, behin
     assert secret == page.locator(".copyable code").inner_text()
     assert status_with(behind, secret) == httpx.codes.OK
 
-    page.get_by_role("button", name="Get its ACME key").click()
-    expect(page.get_by_role("heading", name="ACME key of tokentest")).to_be_visible()
+    page.get_by_role("button", name="Show EAB credentials").click()
+    expect(page.get_by_role("heading", name="EAB credentials of tokentest")).to_be_visible()
     assert violations(page) == []
     page.get_by_text("Traefik", exact=True).click()
     lines = page.get_by_label("Traefik, step 1")
@@ -51,7 +51,7 @@ def test_a_token_is_shown_once_opens_the_api_and_is_revoked(admin: Person, behin
     row = page.get_by_role("row").filter(has_text="tokentest")
     expect(row).to_contain_text("*.shop.example.test")
     assert secret not in page.content()
-    row.get_by_text("Change").click()
+    row.get_by_text("Actions").click()
     row.get_by_role("link", name="Revoke").click()
     page.get_by_label("Type the owner").fill("tokentest")
     page.get_by_role("button", name="Revoke token").click()

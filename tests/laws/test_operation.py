@@ -235,7 +235,7 @@ def test_what_is_replaced_gets_the_type_of_key_that_is_wanted() -> None:
         since=BEGAN,
     )
     asked = demands_on([one], Certificate(issued_at=BEGAN - 1), RenewalState())
-    assert (asked.forced, asked.new_key_type) == ("bulk action 7: replace", "ec256")
+    assert (asked.forced, asked.new_key_type) == ("bulk operation 7: replace", "ec256")
     assert (asked.turn, asked.calm, asked.move_to) == (0, False, "")
     both = [attrs.evolve(one, id="8", new_key_type=""), one]
     assert demands_on(both, Certificate(issued_at=BEGAN - 1), RenewalState()).new_key_type == "ec256"
@@ -265,5 +265,5 @@ def test_what_is_moved_has_its_turn_in_the_time_that_there_is() -> None:
 
 def test_a_selection_has_room_for_so_many_texts_together() -> None:
     check_selector(Selector(serials=("a" * (SELECTION_TEXT - 1), "b")))
-    with pytest.raises(InvalidRequest, match="start several, for a part each"):
+    with pytest.raises(InvalidRequest, match="split it into several operations"):
         check_selector(Selector(serials=("a" * SELECTION_TEXT,), owners=("b",)))

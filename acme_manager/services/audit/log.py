@@ -277,7 +277,10 @@ class Audit:
     def _drop(self, entry: AuditRecord) -> None:
         """Give up an entry, since too many are waiting."""
         self._metrics.lost.inc()
-        _log.error("audit log entry dropped before it was stored", **entry_to_json(entry))
+        _log.error(
+            "audit log entry dropped before it was stored: too many entries are waiting for storage",
+            **entry_to_json(entry),
+        )
 
     async def _tried(self) -> int | None:
         """Do one run; return how many entries it stored, or None if it failed."""
@@ -309,7 +312,7 @@ class Audit:
                 lost = await self._recover(head, self._unfinished)
                 self._unfinished = ()
                 if lost:
-                    told = "audit log entries of an earlier process found on disk, storing them"
+                    told = "found unsaved audit log entries from before the restart on disk, storing them now"
                     _log.warning(told, entries=len(lost))
             for one in reversed(delivered):  # each goes before the others
                 for entry in await self._recover(head, one.entries, doubtful=self._doubtful or one.again):
@@ -359,7 +362,7 @@ class Audit:
             except RecordTooLarge as error:
                 if len(entries) == 1:
                     raise
-                _log.warning("segment of the audit log is too large, storing half of it", error=str(error))
+                _log.warning("audit log segment is too large for storage, splitting it", error=str(error))
                 entries = entries[: len(entries) // 2]
 
     async def _catch_up(self, head: Head) -> None:

@@ -70,7 +70,11 @@ class AuditJournal:
                 return
             self.holds = len(entries)
         except OSError as error:
-            _log.warning("stored audit log entries not removed from disk", path=str(self._path), error=str(error))
+            _log.warning(
+                "can't clean up the local buffer file of the audit log; the entries in storage are not affected",
+                path=str(self._path),
+                error=str(error),
+            )
 
     def read(self) -> Sequence[AuditRecord]:
         """Return what an earlier process has left."""
@@ -88,7 +92,11 @@ class AuditJournal:
         except FileNotFoundError:
             pass
         except OSError as error:
-            _log.error("audit log entries on disk can't be read", path=str(self._path), error=str(error))
+            _log.error(
+                "can't read the local buffer file of the audit log, so its entries may be lost; check the file",
+                path=str(self._path),
+                error=str(error),
+            )
         self.holds = len(found)
         return found
 
@@ -103,7 +111,11 @@ class AuditJournal:
                     file.truncate(size)  # or the next entry would continue this line
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         except OSError as error:
-            _log.warning("audit log entries not written to disk", path=str(path), error=str(error))
+            _log.warning(
+                "audit log entries not written to disk, so a crash could lose them; check free space and permissions",
+                path=str(path),
+                error=str(error),
+            )
             return False
         return True
 
@@ -150,7 +162,7 @@ class AuditInbox:
                 if most <= 0:
                     break
         except Unavailable as error:  # they are safe where they are
-            _log.debug("audit log entries of others can't be read yet", error=str(error))
+            _log.debug("can't read audit log entries from other nodes and commands, will retry", error=str(error))
         return found
 
     async def remove(self, deliveries: Sequence[LeftEntries]) -> None:
@@ -215,7 +227,9 @@ class AuditOutbox:
                         self._waiting.popleft()
         except (AcmeManagerError, trio.TooSlowError) as error:
             self._failures.inc()
-            _log.warning("audit log entries not handed to the leader yet", error=error, waiting=len(self))
+            _log.warning(
+                "audit log entries not passed to the leader through storage, will retry", error=error, waiting=len(self)
+            )
             return False
         finally:
             self._journal.keep(self._waiting)
@@ -293,4 +307,8 @@ async def leave(vault: VaultConfig, entry: AuditRecord) -> None:
             except AcmeManagerError as error:
                 trouble = str(error)
             await trio.sleep(_GLANCE)
-    _log.error("this command is not in the audit log", action=entry.action, error=trouble)
+    _log.error(
+        "can't record this command in the audit log: storage did not accept the entry",
+        action=entry.action,
+        error=trouble,
+    )

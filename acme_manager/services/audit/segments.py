@@ -59,7 +59,7 @@ class AuditSegments:
             if found.value is not None:
                 return replace(head_from_json(found.value), version=found.version)
         except ValueError as error:
-            _log.error("head of the audit log can't be read, listing its segments instead", error=str(error))
+            _log.error("audit log index (head) is unreadable, rebuilding it from the stored segments", error=str(error))
         return replace(await self._listed(), version=found.version)
 
     async def append(self, head: Head, entries: Sequence[AuditRecord]) -> tuple[Head, Sequence[AuditRecord]]:

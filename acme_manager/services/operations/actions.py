@@ -143,7 +143,7 @@ class Operations:
         """Return the certificates that a selection matches now. Raises InvalidRequest."""
         self.base.state.require_loaded()
         if params.share:
-            raise InvalidRequest("'share' is only for operations that replace certificates", "share")
+            raise InvalidRequest("'share' is only allowed for operations that replace certificates", "share")
         state, selector, now = self.base.state, await self._selector(params), milliseconds(self.base.clock.now())
         return [one async for one in state.certificates.each() if selector.matches(one, state.renewal(one), now)]
 
@@ -172,7 +172,9 @@ class Operations:
         """
         async with self._one_at_a_time:
             if sum(not running.is_emergency for running in self.base.state.open_operations) >= _MOST_OPEN:
-                raise Conflict(f"there are {_MOST_OPEN} operations in progress: abort one, or wait until one is done")
+                raise Conflict(
+                    f"{_MOST_OPEN} bulk operations are already in progress: abort one, or wait for one to finish"
+                )
             survey = await self.survey(kind, params, created_by)
             wanted, total = survey.operation, len(survey.left)
             if not total and not wanted.selector.ari:
@@ -223,15 +225,18 @@ class Operations:
         """Raise Conflict for what older nodes could not share, or would undo as leaders."""
         new = {
             "moving certificates to another issuer": wanted.kind is OperationKind.MOVE and formats.MOVES,
-            "another key type": wanted.new_key_type and formats.CALM_OPERATIONS,
-            "spreading the work over days": wanted.until and formats.CALM_OPERATIONS,
+            "changing the key type": wanted.new_key_type and formats.CALM_OPERATIONS,
+            "spreading an operation over days": wanted.until and formats.CALM_OPERATIONS,
             "a drill": wanted.share and formats.CALM_OPERATIONS,
         }
         for what, format in new.items():
             if format and self.base.ring.format() < format:
-                raise Conflict(f"{what} has to wait until every node runs this version")
+                raise Conflict(f"{what} has to wait until every node runs this version: upgrade the other nodes")
         if self.base.ring.format() == formats.FIRST and len(msgspec.json.encode(wanted)) > ENTRY // 2:
-            raise Conflict("a selection of this size has to wait until every node runs this version, or be divided")
+            raise Conflict(
+                "a selection of this size has to wait until every node runs this version:"
+                " upgrade the other nodes, or split the selection into several operations"
+            )
 
     async def _add(self, wanted: Operation) -> Operation:
         number = max((_number(id) for id, _ in self.base.state.operations.items()), default=0) + 1
@@ -267,7 +272,7 @@ class Operations:
             try:
                 changed = found.moved_to(to, milliseconds(self.base.clock.now()))
             except ValueError as error:
-                raise Conflict(f"can't be {_VERBS[to]}: {error}") from error
+                raise Conflict(f"the bulk operation can't be {_VERBS[to]}: {error}") from error
             if left is not None:
                 changed = attrs.evolve(changed, total=left.total, left=left.left + left.removed, failures=left.failures)
             if changed.share and to.over:
@@ -319,11 +324,11 @@ class Operations:
         """Return the issuer to move certificates to. Raises InvalidRequest."""
         if kind is not OperationKind.MOVE:
             if params.to:
-                raise InvalidRequest("'to' is only for operations that move certificates", "to")
+                raise InvalidRequest("'to' is only allowed for operations that move certificates", "to")
             return ""
         known = self.base.context.settings.issuers
         if params.to not in known:
-            wrong = f"'{params.to}' is not an issuer{did_you_mean(params.to, known)}" if params.to else "it is missing"
+            wrong = f"'{params.to}' is not an issuer{did_you_mean(params.to, known)}" if params.to else "none was given"
             raise InvalidRequest(f"'to' must be one of {', '.join(sorted(known))}: {wrong}", "to")
         return params.to
 
@@ -342,7 +347,11 @@ def _meant(owners: tuple[str, ...], known: AbstractSet[str]) -> tuple[str, ...]:
     if not spared:
         return owners
     if len(spared) < len(owners) or not spared < known:
-        raise InvalidRequest("'!' leaves out an owner of certificates: name nobody else, and not all", "owners")
+        raise InvalidRequest(
+            "'!NAME' excludes an owner: NAME must own certificates, at least one owner must remain,"
+            " and exclusions can't be combined with plain owner names",
+            "owners",
+        )
     return tuple(sorted(known - spared))
 
 
@@ -368,9 +377,9 @@ def _reason(kind: OperationKind, params: OperationParams) -> Reason | None:
     if kind is not OperationKind.REPLACE:
         for field in ("revoke", "same_key", "end_tokens", "new_key_type", "days", "share"):
             if getattr(params, field):
-                raise InvalidRequest(f"'{field}' is only for operations that replace certificates", field)
+                raise InvalidRequest(f"'{field}' is only allowed for operations that replace certificates", field)
     if reason is not None and not params.revoke and kind is not OperationKind.REVOKE:
-        raise InvalidRequest("'reason' is a revocation reason: it requires 'revoke'", "reason")
+        raise InvalidRequest("'reason' is a revocation reason: also set 'revoke', or remove 'reason'", "reason")
     if not 0 <= params.days <= _MOST_DAYS:
         raise InvalidRequest(f"'days' must be a number from 0 to {_MOST_DAYS}", "days")
     if not 0 <= params.share <= 100:
@@ -456,7 +465,7 @@ class QuickChanges:
     async def label(self, params: LabelParams) -> ChangedMany:
         """Add and remove labels. Raises InvalidRequest, NotLeader, StorageUnavailable."""
         if not params.add and not params.remove:
-            raise InvalidRequest("say which labels to 'add' or to 'remove'", "add")
+            raise InvalidRequest("specify the labels to 'add' or to 'remove'", "add")
         check_labels(",".join(params.add))
         found = await self.operations.selected(params)
         wanted = [one for one in found if relabelled(one.labels, params.add, params.remove) != one.labels]
@@ -487,9 +496,11 @@ class QuickChanges:
             self._check_users(one, params.to)
             authorization.check(administrator_for(params.to), moved)
             if is_own(one):
-                raise InvalidRequest("it is this server's own")
+                raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred")
             if self.base.state.disclosed(one):
-                raise InvalidRequest("others may know its private key: replace that first")
+                raise InvalidRequest(
+                    "the certificate's private key was exposed: replace the key first, then transfer it"
+                )
             self.base.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
             if not params.preview:
                 work = partial(self._transfer, one.id, params.to)
@@ -502,12 +513,18 @@ class QuickChanges:
     def _check_users(self, certificate: Certificate, to: str) -> None:
         """Raise InvalidRequest if somebody would order another one for the old owner, whose token they have."""
         if certificate.acme_account:
-            how = f"have it forget its account, then register with an ACME key of '{to}' (/ui/manual?page=acme-server)"
-            raise InvalidRequest(f"its ACME client renews it: {how}; once it has ordered another, delete this one")
+            raise InvalidRequest(
+                "an ACME client renews this certificate: register a new account in that"
+                f" client with EAB credentials of '{to}' (/ui/manual?page=acme-server), let the client order a new"
+                " certificate, then delete this certificate"
+            )
         for host, installed in self.reports.of(certificate.id):
             if not self.reports.is_silent(host, (installed,)):
-                how = f"request all that it has for '{to}', too, and give its agent a token of '{to}'"
-                raise InvalidRequest(f"the host {host.report.host} uses it: {how}; then delete the old ones")
+                raise InvalidRequest(
+                    f"the host {host.report.host} uses this certificate, so it can't be transferred: request the"
+                    f" host's certificates again for '{to}', give its agent a token of '{to}', then delete the old"
+                    " certificates"
+                )
 
     async def _transfer(self, id: CertificateId, to: str, _job: Job[Certificate]) -> Certificate:
         """Give a certificate to another owner, with its private key. Nothing is ordered, but its path has the owner.
@@ -526,7 +543,7 @@ class QuickChanges:
             moved = replace(present, owner=to, updated_at=at, others="")
             there, version = await store.read_version(new)
             if there is not None and not {*serials_of(there.certificate)} & {*serials_of(present)}:
-                raise Conflict(f"there is another {new.key}")
+                raise Conflict(f"a different certificate {new.key} already exists: delete one of the two first")
             if there is None or there.certificate.issued_at < present.issued_at:
                 await orders.revocations.hand_over(id, to, serials_of(moved))
                 await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)

@@ -87,17 +87,19 @@ class Drills:
     def _missed(self, operation: Operation, key: str) -> Failure:
         certificate = self.state.certificates.get(key)
         if certificate is None:
-            return Failure(key=key, cause="removed", error="it was removed meanwhile")
+            return Failure(key=key, cause="removed", error="the certificate was deleted during the drill")
         known, owner = self.state.renewal(certificate), f"owner {certificate.owner}"
         if certificate.issued_at >= operation.started_at:
-            why = "; ".join(self._of_hosts(certificate)) or "no host says that it uses it"
+            why = "; ".join(self._of_hosts(certificate)) or "no host reports using the certificate"
             return Failure(key=key, cause="not_seen", error=f"{owner}: {why}")
         if known.error:
             return Failure(key=key, cause=known.cause, error=f"{owner}: {known.error}")
         if certificate.acme_account:
-            client = certificate.acme_client or "ACME client"
-            return Failure(key=key, cause="client", error=f"{owner}: its {client} has not renewed it")
-        why = f"it waits for {known.waits_for}" if known.waits_for else "its turn had not come when the drill ended"
+            client = certificate.acme_client or "the ACME client"
+            return Failure(key=key, cause="client", error=f"{owner}: {client} has not renewed the certificate")
+        why = "the drill ended before the replacement was due"
+        if known.waits_for:
+            why = f"the replacement was waiting for {known.waits_for}"
         return Failure(key=key, cause="not_replaced", error=f"{owner}: {why}")
 
     def _of_hosts(self, certificate: Certificate) -> Iterator[str]:
@@ -108,4 +110,4 @@ class Drills:
             elif use.wrong:
                 yield f"{name}: {entry_of(use).title}"
             elif use is not HostUse.CURRENT:
-                yield f"nobody has looked whether visitors of {name} get it"
+                yield f"{name}: the deployment was not verified"

@@ -75,7 +75,10 @@ class Emergencies:
             self._check_limits(wanted)
         waiting = [certificate for certificate in certificates if certificate.csr]
         if waiting and reason is not Reason.keyCompromise and self.base.ring.format() < formats.KEY_REPLACEMENTS:
-            raise Conflict("until every node runs this version, a host's key is replaced only for 'keyCompromise'")
+            raise Conflict(
+                "until every node runs this version, a host's key can be replaced only with the reason"
+                " 'keyCompromise': choose that reason, or upgrade the other nodes"
+            )
         operation = await self.operations.start_emergency(wanted, first)
         for certificate in waiting:
             await self._wake_agents(certificate)
@@ -90,7 +93,10 @@ class Emergencies:
         self, kind: OperationKind, certificates: Sequence[Certificate], reason: Reason, by: str
     ) -> Operation:
         if self.base.ring.format() < formats.CALM_OPERATIONS:  # older nodes would select all of the owner's
-            raise Conflict("this has to wait until every node runs this version: use a bulk operation meanwhile")
+            raise Conflict(
+                "this action has to wait until every node runs this version: upgrade the other nodes,"
+                " or use a bulk operation instead"
+            )
         now = milliseconds(self.base.clock.now())
         latest = max(certificate.issued_at for certificate in certificates)
         keys = tuple(sorted(certificate.key for certificate in certificates))

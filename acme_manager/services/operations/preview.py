@@ -42,11 +42,11 @@ _ASSUMED = 10.0  # seconds per order, until the CA has completed one
 _REVOCATION = 1.0  # seconds, assumed
 _DAY = 86400.0
 FORMULA = (
-    "For each CA, the longest of: the time for its orders at their average duration there (10 s before the first), with"
-    " max_orders at once, or if that is not set with 8 at first and then as many as the CA takes; and for each of"
-    " its rate limits, (orders that count towards it - what is left) x the time in which one is replenished (a tenth of"
-    " new_orders stays reserved for others). A revocation counts as 1 s. CAs are worked through in parallel, so the"
-    " longest of them is shown."
+    "CAs are processed in parallel, so the estimate is the time for the slowest CA. For each CA, the longer of two"
+    " times applies. Order time: the number of orders times the CA's average order duration (10 s until measured),"
+    " divided by the concurrency (max_orders, or if that is not set, 8 at first and then as many as the CA accepts)."
+    " Rate limit time: the orders that exceed what a rate limit still allows, times the interval at which that limit"
+    " refills (a tenth of new_orders is reserved for other requests). Each revocation counts as 1 s."
 )
 
 
@@ -135,7 +135,7 @@ class Previewing:
                 *_of_others(len(survey.beside)),
                 *against,
                 *self._warnings(operation, survey, issuers, host_keys - clients, clients),
-                *(f"{one} does not tell what it is about to revoke: specify the serial numbers" for one in silent),
+                *(f"{name} does not announce upcoming revocations: specify the serial numbers" for name in silent),
             ),
             untold=bool(silent) and len(silent) == asked,
         )
@@ -162,11 +162,11 @@ class Previewing:
     def _of_pace(self, operation: Operation, slower: bool) -> Iterator[str]:
         common = self.base.context.settings.common
         if operation.until and slower:
-            yield "the CAs' rate limits don't allow that within these days: it takes as long as is shown"
+            yield "the CAs' rate limits don't allow finishing within the requested days: see the estimated duration"
         if operation.calm and (common.renewal_windows or common.renewal_freezes):
             yield (
-                "renewals are allowed only at some times here (common.renewal_windows, renewal_freezes): what has"
-                " none of these within the days is replaced later, unless you set 'any_time'"
+                "renewals are restricted by common.renewal_windows or renewal_freezes: certificates with no allowed"
+                " time within the requested days are replaced later, unless you set 'any_time'"
             )
 
     def _drawn(self, issuer: str, certificate: Certificate) -> list[Bucket]:
@@ -197,51 +197,55 @@ class Previewing:
     ) -> Iterator[str]:
         for name, number in issuers.items():
             if name not in self.base.context.settings.issuers:
-                yield f"certificates that wait until issuer '{name}' is configured: {number}"
+                yield f"certificates that can't be processed until issuer '{name}' is configured: {number}"
         if operation.kind is OperationKind.MOVE and issuers:
             yield (
-                "new requests that name the old issuer still go to it; keep its entry in the configuration while agents"
-                " or ACME clients name it, and until its certificates have expired: without it, they can't be revoked"
+                "new requests that name the old issuer still go to the old CA. Keep the old issuer in config.yml while"
+                " agents or ACME clients use its name, and until its certificates have expired: they can't be revoked"
+                " without it"
             )
         if operation.kind is OperationKind.REVOKE:
             if survey.left - survey.beside:
-                yield "the certificates are deleted; an agent that still wants one will request a new one"
+                yield "the certificates are deleted; an agent that is still configured for them will request them again"
         elif host_keys and operation.wants_new_keys:
             yield (
-                f"certificates whose host has to make a new key: {host_keys}. Until then, they are marked with"
+                f"certificates whose host must generate a new key: {host_keys}. Until then, they are marked with"
                 " renewal.new_key_wanted, and neither renewed nor revoked"
             )
         elif host_keys:
             yield f"certificates that keep the key of their host: {host_keys}"
         if clients and operation.kind is not OperationKind.REVOKE:
-            yield f"certificates that their ACME clients renew, in one of their next runs: {clients}"
+            yield f"certificates that their ACME clients will renew in an upcoming run: {clients}"
         if operation.selector.ari:
-            yield "this uses the latest known renewal windows; they are fetched from the CAs again at the start"
+            yield "this preview uses cached renewal windows (ARI); they are refreshed when the operation starts"
 
 
 def _unable(certificate: Certificate) -> Failure:
-    told = "its host makes the key: set 'key_type' in the configuration of the agent there, or send another CSR"
+    told = "the host generates the key: set 'key_type' in its agent's configuration, or submit a new CSR"
     if certificate.acme_account:  # whose certificate with another kind of key is another one (acme_server/lineage.py)
-        client = certificate.acme_client or "ACME client"
-        told = f"{client} makes the key: set the type there, and if this one stays, delete it"
+        client = certificate.acme_client or "the ACME client"
+        told = f"{client} generates the key: set the key type in that client, then delete any leftover old certificate"
     return Failure(key=certificate.key, cause="client_key" if certificate.acme_account else "host_key", error=told)
 
 
 def _of_keys(operation: Operation, unable: int, listed_there: Sequence[str]) -> Iterator[str]:
     if unable:
-        yield f"{unable} of them can't get a key of the type {operation.new_key_type}, as it is made elsewhere"
+        yield (
+            f"certificates that can't get the key type {operation.new_key_type}, because their host or ACME client"
+            f" generates the key: {unable}"
+        )
     if listed_there:
         yield (
-            f"agents have {listed(listed_there)} in their configuration: unless 'key_type' is {operation.new_key_type}"
-            " there, they order the old type again"
+            f"agents have {listed(listed_there)} in their configuration: set 'key_type' to {operation.new_key_type}"
+            " there, or the agents will order the old key type again"
         )
 
 
 def _of_others(number: int) -> Iterator[str]:
     if number:
         yield (
-            f"certificates selected by the serial numbers of earlier ones: {number}. Only those are revoked, or"
-            " renewed by their ACME clients, and the current ones stay"
+            f"certificates selected by the serial number of an earlier version: {number}. Only the earlier versions are"
+            " revoked, or renewed by their ACME clients; the current versions stay unchanged"
         )
 
 
@@ -278,7 +282,7 @@ class Reader(msgspec.Struct, frozen=True, kw_only=True):
 def check_ending(ids: Collection[str], known: Iterable[Token | Reader]) -> None:
     """Raise InvalidRequest for tokens that are to end, but can't read the new keys."""
     if odd := set(ids) - {one.id for one in known}:
-        why = f"'end_tokens' has tokens that can't read these keys, or were revoked before: {listed(sorted(odd))}"
+        why = f"'end_tokens' lists tokens that can't read the new keys, or are already revoked: {listed(sorted(odd))}"
         raise InvalidRequest(why, "end_tokens")
 
 
@@ -317,8 +321,8 @@ async def _caa(issuers: Issuers, lookup: Lookup, to: str, certificates: Sequence
         with trio.fail_after(_PATIENCE) as scope:
             facts = await issuers.get(to).facts(scope.deadline)
     except (AcmeManagerError, trio.TooSlowError) as error:
-        why = str(error) or "it does not answer"
-        return [f"whether CAA records let '{to}' issue can't be checked: {why}"]
+        why = str(error) or "the CA does not respond"
+        return [f"can't check whether CAA records allow '{to}' to issue: {why}"]
     by_method, complete = await _names(issuers, to, certificates)
     reasons: dict[CaaVerdict, list[Identifier]] = {}
     for method, names in by_method.items():
@@ -327,7 +331,7 @@ async def _caa(issuers: Issuers, lookup: Lookup, to: str, certificates: Sequence
                 reasons.setdefault(verdict, []).append(name)
     found = [_in_words(to, verdict, names) for verdict, names in list(reasons.items())[:_MOST_REASONS]]
     if len(reasons) > _MOST_REASONS:
-        found.append(f"CAA records are in the way of further names; further reasons: {len(reasons) - _MOST_REASONS}")
+        found.append(f"CAA records may block more names; reasons not shown: {len(reasons) - _MOST_REASONS}")
     return found if complete else [*found, f"CAA records were looked up for {_MOST_NAMES} names only"]
 
 
@@ -355,6 +359,6 @@ def _challenge(dns: str, http: str) -> str:
 
 
 def _in_words(to: str, verdict: CaaVerdict, names: Sequence[Identifier]) -> str:
-    how, so = ("don't", ", so it gets no order for that") if verdict.allowed is False else ("may not", "")
+    how, so = ("don't", ", so no order is placed for these names") if verdict.allowed is False else ("may not", "")
     why = "; ".join(filter(None, (verdict.why, verdict.remedy)))
     return f"CAA records {how} let '{to}' issue for {listed(names)}{so}: {why}"

@@ -99,9 +99,9 @@ class OperationRuns:
         """Register the gauge for the progress of unfinished operations."""
         return Gauge(
             f"{PREFIX}_operation_items",
-            "Certificates of an operation that has not ended: done, left, and of these failed or waiting for their"
-            " host; removed by somebody before their turn; and certificates that were replaced, for whatever reason,"
-            " and are still to be revoked",
+            "Certificates of an unfinished bulk operation, by state: done, left (which includes failed, and host:"
+            " waiting for the host), removed (deleted before being processed), and unrevoked (replaced, but not yet"
+            " revoked)",
             ["operation", "state"],
             registry=registry,
         )
@@ -174,7 +174,11 @@ class OperationRuns:
         gone = operation.to and operation.to not in self._base.context.settings.issuers
         if gone and operation.state is OperationState.RUNNING:  # otherwise nothing would be renewed until it is back
             operation = await self._operations.change(operation.id, OperationState.PAUSED)
-            _log.error("bulk action paused: its issuer is not configured", id=operation.id, issuer=operation.to)
+            _log.error(
+                "bulk operation paused: its target issuer is not configured; add the issuer to config.yml, then resume",
+                id=operation.id,
+                issuer=operation.to,
+            )
         watched = self._watched.get(operation.id)
         if watched is None:
             watched = self._watched[operation.id] = _Watched(set(self._base.jobs.running()), self._base.clock.now())
@@ -193,7 +197,7 @@ class OperationRuns:
             try:
                 await self._operations.finish(operation.id)
             except AcmeManagerError as error:
-                _log.warning("end of an operation not recorded yet", id=operation.id, error=error)
+                _log.warning("can't mark a bulk operation as done, will retry", id=operation.id, error=error)
 
     async def _go_on(self, operation: Operation, watched: _Watched, survey: Survey) -> None:
         """Start with what is left at once, even if it failed before the operation and its next attempt is far away.
@@ -321,14 +325,16 @@ class Revoking:
                 try:
                     revoked = await self._lifecycle.removal.revoke_others(certificate.id, serials, one.reason)
                 except (Unavailable, StorageDenied) as error:
-                    _log.warning("earlier certificates not revoked yet", key=key, serials=serials, error=error)
+                    _log.warning(
+                        "can't revoke earlier certificate versions, will retry", key=key, serials=serials, error=error
+                    )
                     return
                 if revoked:
                     self._note(key, serials, one)
 
     def _note(self, key: str, serials: Iterable[str], operation: Operation) -> None:
         """Have the audit log say who has revoked a certificate: its owner does not see what an operation selects."""
-        how = f"bulk action {operation.id} of {operation.created_by}"
+        how = f"bulk operation {operation.id} started by {operation.created_by}"
         self._audit.note_own("certificate.revoke", key, detail=f"{how}: {' '.join(serials)}")
 
     def _operation(self, certificate: Certificate) -> Operation | None:
@@ -345,11 +351,15 @@ class Revoking:
             return
         cause = replace(cause, sentence=f"not revoked: {cause.sentence}")
         state = after_failure(self._base.state.renewal(certificate), certificate, cause, self._base.clock.now())
-        _log.info("revocation failed", key=key, cause=cause.name, error=str(error), next_try=state.retry_at)
+        _log.info("revocation failed, will retry", key=key, cause=cause.name, error=str(error), next_try=state.retry_at)
         try:
             self._base.state.publish_renewal(key, state)
         except AcmeManagerError as lost:  # this node is about to learn that it is no longer the leader
-            _log.warning("revocation state not published", key=key, error=str(lost))
+            _log.warning(
+                "can't share a failed revocation with the other nodes; the next leader will retry it",
+                key=key,
+                error=str(lost),
+            )
 
 
 _INTERVAL = 60.0  # seconds, if no operation changes, nor a certificate of one

@@ -30,8 +30,8 @@ SPARED = "not_revoked"
 """The cause of a `Failure` that is about earlier certificates: the certificate itself was replaced."""
 _DELIVERY = 86_400_000  # milliseconds
 _IN_USE = (
-    "an earlier certificate was not revoked, because its ACME client has not said that it has replaced it: if nobody"
-    " uses it any more, revoke the earlier versions on the certificate's page"
+    "an earlier version of the certificate was not revoked, because its ACME client has not confirmed the replacement:"
+    " if that version is no longer in use, revoke the earlier versions on the certificate's page"
 )
 
 
@@ -62,9 +62,9 @@ class OperationProgress(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def in_words(self) -> str:
         """How far it is, for people."""
-        removed = f", {self.removed:,} removed meanwhile" if self.removed else ""
-        spared = f", {self.spared:,} with earlier certificates that were not revoked" if self.spared else ""
-        unserved = f", {self.unserved:,} not served yet" if self.unserved else ""
+        removed = f", {self.removed:,} deleted in the meantime" if self.removed else ""
+        spared = f", {self.spared:,} with earlier versions that were not revoked" if self.spared else ""
+        unserved = f", {self.unserved:,} not deployed yet" if self.unserved else ""
         return f"{self.done:,} of {self.total:,} done{removed}{spared}{unserved}"
 
     @classmethod
@@ -242,11 +242,11 @@ class Survey:
         if earlier:
             named = listed([f"{serial} ({key})" for serial, key in sorted(earlier.items())])
             found.append(
-                f"serial numbers of earlier certificates, about which this does nothing: {named}. To revoke only"
-                " these, revoke by their serial numbers"
+                f"serial numbers of earlier certificate versions, which this operation skips: {named}. To revoke only"
+                " these versions, start a 'revoke' operation with their serial numbers"
             )
         if unknown := sorted(missing - earlier.keys()):
-            found.append(f"serial numbers that the selection finds no certificate for: {listed(unknown)}")
+            found.append(f"serial numbers that match no selected certificate: {listed(unknown)}")
         return found
 
     def check_move(self, authorization: Authorization) -> None:
@@ -265,7 +265,7 @@ class Survey:
             except NameNotAllowed:
                 refused.append(owner)
         if refused:
-            remedy = "leave their certificates out, or allow it to them on the page Teams"
+            remedy = "exclude their certificates, or add the issuer to their allowed issuers on the Teams page"
             raise InvalidRequest(
                 f"invalid 'to' parameter: {listed(sorted(refused))} may not use '{to}': {remedy}", "to"
             )
@@ -281,7 +281,7 @@ class Survey:
             for serial in selector.named({*serials_of(one)}):
                 issuers[serial].add(one.actual_issuer)
         if found := [f"{serial} ({', '.join(sorted(names))})" for serial, names in issuers.items() if len(names) > 1]:
-            told = f"several issuers have given these serial numbers: {listed(sorted(found))}; name those that you mean"
+            told = f"several issuers have used these serial numbers: {listed(sorted(found))}; specify the issuers too"
             raise InvalidRequest(f"missing 'issuers': {told}", "issuers")
 
 

@@ -244,7 +244,7 @@ def _remedy(token: Token, clients: Collection[str]) -> str:
     if token.renewal is None:
         return "Rotate the token on the Tokens page, and give the new secret to the clients that use it."
     if token.expires == token.renewal.until or not token.renewal.until:
-        return "The token has reached its maximum lifetime. Extend that lifetime on the Tokens page."
+        return "The token has reached its maximum lifetime. Extend it with Actions > Allow renewal on the Tokens page."
     return "A running agent renews its token automatically. For any other client, rotate the token on the Tokens page."
 
 

@@ -201,20 +201,20 @@ async def test_administrators_decide_on_a_page() -> None:
     async with open_audited(approval=True) as house:
         api = Api(world=house.world, services=house.world.services, app=house.http.app)  # type: ignore[arg-type]
         token, admin = await house.token(purpose="NAS"), await administrator(api)
-        assert "Nobody is waiting" in (await admin.get("acme-clients")).text
+        assert "No clients are waiting" in (await admin.get("acme-clients")).text
         client = await registered(house, **{"User-Agent": "truenas/1"})
         assert "1 ACME client is pending approval" in (await admin.get()).text
         page = await admin.get("acme-clients")
         assert "truenas/1" in page.id("client-list").text
         nothing_chosen = await admin.submit(page.form("acme-client-approve"))
-        assert (nothing_chosen.status, "choose the token" in nothing_chosen.text) == (400, True)
+        assert (nothing_chosen.status, "select the token" in nothing_chosen.text) == (400, True)
         done = await admin.submit(page.form("acme-client-approve"), token=token.id)
         assert "The ACME client has been approved" in (await admin.get(done.goes_to)).said
         assert (await client.order("www.example.com"))[0].status_code == 201
         for action in ("acme-client-refuse", "acme-clients-clear"):
             await registered(house)
             done = await admin.submit((await admin.get("acme-clients")).form(action))
-            assert "Nobody is waiting" in (await admin.get(done.goes_to)).text
+            assert "No clients are waiting" in (await admin.get(done.goes_to)).text
 
 
 async def test_a_client_of_the_last_release_that_waits_can_be_approved() -> None:

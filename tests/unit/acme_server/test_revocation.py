@@ -320,9 +320,9 @@ async def test_a_bulk_replacement_leaves_alone_what_a_client_may_still_use_and_s
         await operations.finish(id)
         found = await operations.progress(operations.get(id))
         assert (found.done, found.failed, found.spared) == (1, 0, 1)
-        assert found.in_words == "1 of 1 done, 1 with earlier certificates that were not revoked"
+        assert found.in_words == "1 of 1 done, 1 with earlier versions that were not revoked"
         (left,) = found.failures
-        assert "has not said that it has replaced it" in left.error
+        assert "has not confirmed the replacement" in left.error
         await house.world.removal.revoke_earlier(CertificateId.from_key(left.key))  # people have decided
         assert valid(house, rsa, ecdsa, new) == [False, False, True]
 

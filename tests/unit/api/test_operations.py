@@ -27,7 +27,7 @@ async def test_an_operation_is_previewed_begun_watched_paused_resumed_and_aborte
         assert answer.status_code == 200
         preview = await answer.get_json()
         assert (preview["total"], preview["issuers"]["test"]["certificates"], preview["owners"]) == (1, 1, {"alice": 1})
-        assert preview["formula"].startswith("For each CA, the longest of: ")
+        assert preview["formula"].startswith("CAs are processed in parallel")
         assert await (await api.client.get(PATH, headers=ADMIN)).get_json() == []
         answer = await api.client.post(f"{PATH}/replace", headers=ADMIN, json=body)
         assert (answer.status_code, answer.headers["Location"]) == (202, f"{PATH}/1")
@@ -64,7 +64,7 @@ async def test_whoever_begins_an_operation_is_told_which_serial_numbers_it_does_
         answer = await api.client.post(f"{PATH}/renew", headers=ADMIN, json={"serials": [made.serial, "c3"]})
         begun = await answer.get_json()
         assert (answer.status_code, begun["total"]) == (202, 1)
-        assert begun["warnings"] == ["serial numbers that the selection finds no certificate for: c3"]
+        assert begun["warnings"] == ["serial numbers that match no selected certificate: c3"]
 
 
 @pytest.mark.parametrize(

@@ -103,9 +103,9 @@ async def test_what_others_still_use_or_know_stays(case: str) -> None:
             await api.services.certificates.request(attrs.evolve(ALICE, username="web"), wish())
         found = await transfer(api, owners=["alice"])
         told = {
-            "a host": "the host web1 uses it",
-            "an ACME client": "its ACME client renews it",
-            "a known key": "others may know its private key",
+            "a host": "the host web1 uses this certificate",
+            "an ACME client": "an ACME client renews this certificate",
+            "a known key": "private key was exposed",
         }
         assert told.get(case, "web/test/example.com") in found["errors"][THEIRS.key]
         assert api.world.state.certificates.get(THEIRS.key) is not None

@@ -99,7 +99,7 @@ async def test_the_login_page_says_what_the_browser_has_warned_of() -> None:
             answer = await api.client.get("/ui/login", scheme=scheme, headers={"Host": host})
             return await answer.get_data(as_text=True)
 
-        warned, readable = "Your browser warns because", "Others on the network can read"
+        warned, readable = "uses a self-signed certificate", "others on the network can read"
         await watch(api.world, TlsConfig()).look()
         assert readable in await page("http")
         watched = watch(api.world, attrs.evolve(ON, names=("acme.example.com",)))

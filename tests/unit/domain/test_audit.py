@@ -71,11 +71,11 @@ def test_a_segment_that_is_not_as_it_was_written_is_described() -> None:
     assert (check.last, check.segments, check.entries) == (4, 3, 2)
     assert entries_of(None) == ()
     assert [(one.segment, one.words.partition(",")[0]) for one in check.breaks] == [
-        (1, "another segment is in its place"),
-        (2, "it is missing"),
-        (3, "it has unreadable entries"),
+        (1, "the segment was replaced by segment 2"),
+        (2, "the segment is missing"),
+        (3, "the segment has unreadable entries"),
         (4, "the previous segment"),
-        (4, "it is not the segment that was written last"),
+        (4, "the segment does not match the latest recorded hash"),
     ]
 
 

@@ -37,7 +37,7 @@ async def test_administrators_see_who_did_what_the_newest_first_and_search_it() 
         assert "Logged in" in login
         assert "b.example" in second
         assert "a.example" in first
-        assert "Done" in first
+        assert "Success" in first
         assert "owner alice" in first
         form = page.form("audit")
         assert len(rows(await admin.submit(form, q="b.example"))) == 1
@@ -74,7 +74,7 @@ async def test_today_yesterday_and_the_week_are_links_that_keep_the_search() -> 
         page = await admin.get("audit?q=a.example")
         links = {one.text: one["href"] for one in page.id("entries").all("a", class_="quick-filter")}
         found = {text: len(rows(await admin.get(link))) for text, link in links.items()}
-        assert found == {"Any time": 1, "Today": 1, "Yesterday": 0, "7 days": 1}
+        assert found == {"Any time": 1, "Today": 1, "Yesterday": 0, "Last 7 days": 1}
         assert "q=a.example" in links["Yesterday"]
 
 

@@ -86,7 +86,7 @@ async def test_the_page_shows_who_is_there_who_leads_and_what_is_missing() -> No
         )
         rows = [row.text for row in page.id("cluster-now").one("tbody").all("tr")]
         assert "node-1 leader" in rows[0]
-        assert "Dead Forget node-2 yes" in rows[1]
+        assert "Dead Remove node-2 yes" in rows[1]
         assert "5 minutes ago" in rows[1]
         assert "Missing Forget node-3 yes" in rows[2]
         links = {link["href"] for link in page.root.all("a") if "forget" in link["href"]}
@@ -146,7 +146,10 @@ async def test_a_member_is_given_up_once_its_name_is_typed() -> None:
     async with open_api(replaced={"cluster": (cluster := Three())}) as api:
         admin = await administrator(api)
         page = await admin.get("cluster-forget?name=node-2")
-        assert "needs 2 of its 3 voters, and 1 is up. Without node-2 it needs 2 of 2, as many as before." in page.said
+        assert (
+            "needs 2 of its 3 voters, and 1 is up. Without node-2, the cluster needs 2 of 2, as many as before."
+            in page.said
+        )
         again = await admin.submit(page.form("cluster-forget"), typed="node-1")
         assert (again.status, again.wrong()) == (400, {"typed": "type 'node-2' to confirm"})
         assert cluster.forgotten == []
@@ -158,7 +161,7 @@ async def test_a_member_is_given_up_once_its_name_is_typed() -> None:
 async def test_a_member_that_somebody_has_stopped_can_be_given_up_at_once() -> None:
     async with open_api(replaced={"cluster": Stopped()}) as api:
         page = await (await administrator(api)).get("cluster-forget?name=node-2")
-        assert "counts as one although it has left" in page.said
+        assert "counts as a voter, although it has left" in page.said
 
 
 async def test_one_that_lives_or_that_nobody_knows_is_not_given_up() -> None:

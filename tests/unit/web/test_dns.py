@@ -102,7 +102,7 @@ async def test_an_administrator_sees_what_is_configured_by_name_and_place_and_no
         }
         zones = [[cell.text for cell in row.all("td")] for row in page.id("zones").one("tbody").all("tr")]
         assert zones[0][:2] == ["authoritative", "192.0.2.1:53"]
-        assert zones[1][0] == "not checked: waits 5 minutes"
+        assert zones[1][0] == "not checked: fixed delay of 5 minutes"
         ready = page.id("ready").one("tbody").text
         assert ready == "rfc2136 Verified built in RFC2136_NAMESERVER, RFC2136_TSIG_SECRET_FILE"
 
@@ -143,11 +143,17 @@ async def test_plugins_are_shown_with_their_checksum_their_lacks_and_their_last_
         page = await admin.get("dns")
         quiet, refusing = page.id("plugins").one("ul", class_="list").all("li")
         assert known.context.settings.common.plugins[0].checksum in quiet.text
-        for words in ("our IPAM", "Missing variables IPAM_URL", "Verified before each run", str(tmp_path), "nofile 64"):
+        for words in (
+            "our IPAM",
+            "Missing variables IPAM_URL",
+            "Checksum verified before each run",
+            str(tmp_path),
+            "nofile 64",
+        ):
             assert words in quiet.text
-        for words in ("Not verified", "Exit code 3", "hook", "the file is run unchecked"):
+        for words in ("No checksum configured", "Exit code 3", "hook", "the file is run unchecked"):
             assert words in refusing.text
-        assert "Runs on node-1, the leader" in page.id("plugins").text
+        assert "runs on the current leader, node-1" in page.id("plugins").text
         run = (await admin.json("dns")).json["plugins"][1]["last_run"]
         assert (run["action"], run["outcome"], run["at"][:10]) == ("hook", "3", NOW.date().isoformat())
 
@@ -180,7 +186,7 @@ async def test_a_variable_that_other_programs_share_configures_no_provider() -> 
         settings.go_by(attrs.evolve(settings.config, environ=environ))
         admin = await administrator(api)
         page = await admin.get("dns")
-        assert "variables are set for this server" in page.id("ready").text
+        assert "No DNS provider credentials are set" in page.id("ready").text
         assert {page.id(name).text for name in ("credentials", "plugins", "changes")} == {""}
         settings.go_by(attrs.evolve(settings.config, environ={**environ, "RFC2136_NAMESERVER": "x"}))
         assert "rfc2136" in (await admin.get("dns")).id("ready").text
@@ -197,7 +203,7 @@ async def test_a_zone_is_tried_with_a_real_record_and_there_are_lines_to_copy_if
         admin = await administrator(api)
         form = (await admin.get("dns")).form("dns-test")
         page = await admin.submit(form, domain="https://www.shop.example/", provider="rfc2136")
-        assert "work yet" in page.said
+        assert "The DNS test failed" in page.said
         assert SECRET not in page.body
         lines = page.id("lines").one("button")["data-copy"]
         (path := tmp_path / "config.yml").write_text(lines)
@@ -211,7 +217,7 @@ async def test_a_zone_is_tried_with_a_real_record_and_there_are_lines_to_copy_if
         assert "Failed" in (await admin.get("audit?action=dns.test")).root.one("tbody").text
         configure(api)
         named = await admin.submit(form, domain="corp.example", provider="corp")  # it would not use others
-        assert "work yet" in named.said
+        assert "The DNS test failed" in named.said
         assert not named.root.all(id="lines")
 
 
@@ -278,5 +284,5 @@ async def test_runs_are_those_of_the_leader_or_of_this_node_where_none_can_be_as
             assert len(leader.bodies) == 1  # an owner is not shown any run
             follower.url = None
             page = await browser.get("dns", **ADMIN)
-            assert "The leader could not be reached, so you see the runs on node-1" in page.id("plugins").text
+            assert "The leader could not be reached, so these are the latest runs on node-1" in page.id("plugins").text
             assert (await browser.json("dns")).status == 401

@@ -50,7 +50,7 @@ async def test_of_two_machines_with_one_name_only_the_selected_one_is_removed() 
         assert sorted(values) == ["Machine with a.example", "Machine with b.example"]
         assert "Last download from " in page.text
         found = await admin.get(page.id("field-machine").all("a")[0]["href"])
-        assert "Let a host in with a code" in found.text
+        assert "Enrolled a host" in found.text
 
         form = page.form("host-remove")
         assert "select at least one" in (await admin.submit(form, typed="alice")).said

@@ -53,8 +53,8 @@ async def test_owners_see_their_own_and_whoever_searches_what_fits() -> None:
 async def test_it_says_when_nothing_is_used_up_or_limits_are_off() -> None:
     async with open_api() as api:
         page = await (await administrator(api)).get("ratelimits")
-        assert "limits on orders are switched off" in page.text
+        assert "rate limit for orders is disabled" in page.text
         assert "Current usage" not in page.text
     async with open_api(common=LIMITED) as api:
         page = await (await administrator(api)).get("ratelimits")
-        assert "Nothing used yet" in page.text
+        assert "No recent orders" in page.text

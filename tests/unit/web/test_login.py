@@ -137,8 +137,8 @@ async def test_a_log_in_form_of_another_browser_is_refused() -> None:
         assert (await browser.submit(foreign, secret="admin")).status == 403
         configure(api, external_url="https://acme.example.com")
         without_cookies = await Browser(api).submit(foreign, secret="admin")
-        assert "keeps no cookies from this address" in without_cookies.said
-        assert "log in at https://acme.example.com/ui/" in without_cookies.said
+        assert "the login cookie is missing" in without_cookies.said
+        assert "log in again at https://acme.example.com/ui/" in without_cookies.said
 
 
 async def test_who_logs_in_in_one_tab_gets_the_page_in_each_other_that_waits_at_the_log_in() -> None:

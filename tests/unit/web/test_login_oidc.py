@@ -261,7 +261,7 @@ async def test_the_answer_counts_in_the_browser_that_asked_and_once() -> None:
         other = attrs.evolve(desk, browser=Browser(desk.api))
         page = await other.come_back(link)
         assert page.status == 401
-        assert "log in at https://acme.example/ui/" in page.said
+        assert "log in again at https://acme.example/ui/" in page.said
         state, code = parse_qs(urlsplit(link).query)["state"][0], desk.provider.authorize(link)
         back = f"login-callback?{urlencode({'state': state, 'code': code})}"
         assert (await desk.browser.get(back)).goes_to == "./"

@@ -25,7 +25,7 @@ async def test_a_test_message_shows_what_has_become_of_it_and_no_address_is_show
             assert box.hook not in page.root.text
             assert SECRET not in page.root.text
             page = await browser.submit(Form.read(page.id("receiver-1").one("form")))
-            assert "The test message for hook was accepted" in page.root.text
+            assert "The test notification to hook was accepted" in page.root.text
             assert [title for title, _ in box.posts] == ["Test notification"]
             page = await browser.submit(Form.read(page.id("receiver-2").one("form")))
             assert "was not sent" in page.root.text
@@ -45,7 +45,7 @@ async def test_without_receivers_the_home_page_says_so_and_this_one_has_the_line
         browser = await administrator(api)
         assert "notification channel" not in (await browser.get("")).root.text
         page = (await browser.get("notifications")).root.text
-        assert "e-mail to ann@example.com,ben@example.com" in page
+        assert "email to ann@example.com,ben@example.com" in page
         assert ("PASSWORD" in page, "env:WHERE" in page) == (False, True)
 
 
@@ -58,5 +58,5 @@ async def test_whose_problems_no_receiver_hears_of_is_said() -> None:
                 api.world.state.publish(certificate("www.example.com", owner))
             browser = await administrator(api)
             assert ("Some alerts have no notification channel" in (await browser.get("")).root.text) == unheard
-            said = "Nobody is told of problems of CAs, nodes and storage, shop"
+            said = "Nobody is notified of alerts for: CAs, nodes and storage, shop"
             assert (said in (await browser.get("notifications")).root.text) == unheard

@@ -29,7 +29,7 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
     async with open_api(clock=(clock := MovableClock())) as api:
         await make(api, clock, "alice", "bob")
         admin = await administrator(api)
-        assert "No bulk actions yet" in (await admin.get("operations")).text
+        assert "No bulk operations yet" in (await admin.get("operations")).text
         form = (await admin.get("operation-new")).form("operation-preview")
         preview = await admin.submit(
             form, kind="replace", names="*.com", issuers=("test",), revoke="on", reason="keyCompromise"
@@ -41,7 +41,10 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
 
         confirm = preview.form("operation-start")
         again = await admin.submit(confirm, typed="3")
-        assert (again.status, again.wrong()) == (400, {"typed": "the number is 2 now"})
+        assert (again.status, again.wrong()) == (
+            400,
+            {"typed": "the selection currently has 2 certificates: type 2 to confirm"},
+        )
         begun = await admin.submit(again.form("operation-start"), typed="2")
         assert begun.goes_to == "operation?id=1&said=started"
         (operation,) = api.services.operations.list()
@@ -52,7 +55,7 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
 
         page = await admin.follow(begun)
         assert "has been started" in page.said
-        assert "0 done 2 left" in page.id("operation-now").text
+        assert "0 done 2 remaining" in page.id("operation-now").text
         assert page.id("what").text.count("test") == 1
         page = await admin.follow(await admin.submit(page.form("operation-pause")))
         assert "no new orders are started" in page.said
@@ -90,20 +93,20 @@ async def test_an_old_key_type_goes_over_days_and_a_drill_is_there_to_compare_wi
         api.world.state.publish(replace(first, acme_account="a", acme_client="Caddy/2"))
         admin = await administrator(api)
         causes = (await admin.get("operations")).id("causes")
-        (link,) = (one for one in causes.all("a") if one.text == "An old key type has to go")
+        (link,) = (one for one in causes.all("a") if one.text == "Phase out an old key type")
         form = (await admin.get(link["href"])).form("operation-preview")
         assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
         preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
-        assert "2 certificates 2 days from the first to the last 1 a day" in preview.id("comes-to").text
-        assert "Caddy/2 makes the key" in preview.id("unable").text
+        assert "2 certificates 2 days total duration 1 certificate per day" in preview.id("comes-to").text
+        assert "Caddy/2 generates the key" in preview.id("unable").text
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
-        assert "Certificates that have the old type now: ec256" in page.id("operation-now").text
+        assert "Certificates that still have an old key type: ec256" in page.id("operation-now").text
 
-        (link,) = (one for one in causes.all("a") if "how fast we are" in one.text)
+        (link,) = (one for one in causes.all("a") if "mass-revocation drill" in one.text)
         preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="1"))
         assert page.root.one("h1").text.startswith("Drill: replace 1 certificate")
-        assert "0 of 1 seen in use" in page.id("outcome").text
+        assert "0 of 1 verified as deployed" in page.id("outcome").text
         assert "“Drill: replace 1 certificate”" in (await admin.get("operation-abort?id=2")).root.one("h1").text
         assert "0 of 1" in (await admin.get("operations")).id("drills").text
         assert "Drill: replace 1 certificate" in (await admin.get()).id("progress").text
@@ -113,13 +116,13 @@ async def test_a_ca_is_left_from_the_question_what_happened() -> None:
     async with open_api(clock=(clock := MovableClock()), fallback={"second": second_ca()}) as api:
         await make(api, clock, "alice")
         admin = await administrator(api)
-        (link,) = [one["href"] for one in (await admin.get("operations")).root.all("a") if "leave a CA" in one.text]
+        (link,) = [one["href"] for one in (await admin.get("operations")).root.all("a") if "Migrate to" in one.text]
         form = (await admin.get(link)).form("operation-preview")
         assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("'to' must be one of")
         preview = await admin.submit(form, issuers="test", to="second", issued_before="2027-01-01")
         assert "New issuer second" in preview.id("comes-to").text
         assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("comes-to").text
-        assert "second 1 no limit known" in preview.id("by-issuer").text
+        assert "second 1 no known rate limit" in preview.id("by-issuer").text
         begun = await admin.submit(preview.form("operation-start"), typed="1")
         assert "New issuer second" in (await admin.follow(begun)).text
         assert "Move 1 certificate" in (await admin.get()).id("happening").text
@@ -154,11 +157,11 @@ async def test_a_link_fills_the_form_and_the_preview_leads_back_to_it() -> None:
         assert "There is nothing to do" in preview.said
         assert preview.root.one("h1").text == "Nothing to renew"
         marked = await admin.submit((await admin.get("operation-new?kind=replace&ari=on")).form("operation-preview"))
-        assert marked.root.one("h1").text == "Replace what CAs mark for early renewal?"
+        assert marked.root.one("h1").text == "Replace certificates marked for early renewal?"
         api.world.ca.said = replace(api.world.ca.said, renewal_info=False)
         form = (await admin.get("operation-new?kind=replace&ari=on&issuers=test")).form("operation-preview")
         untold = await admin.submit(form)
-        assert "None of your CAs tells what it is about to revoke" in untold.said
+        assert "None of your CAs announces upcoming revocations" in untold.said
         (paste,) = (one["href"] for one in untold.root.all("a") if one.text == "Paste serial numbers")
         assert "serials" in (await admin.get(paste)).form("operation-preview").values
         assert not any(one.has_form("operation-start") for one in (preview, untold))

@@ -41,7 +41,7 @@ def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
         "e": ("square", "missing"),
     }
     assert describe(nodes) == (
-        "A ring of 5 nodes; a is the leader; 1 of 4 voters are up and 3 are needed; b is suspect; c is dead; d is left;"
+        "A cluster of 5 nodes; a is the leader; 1 of 4 voters are up and 3 are needed; b is suspect; c is dead; d is left;"
         " e is missing; d is not a voter."
     )
 
@@ -49,7 +49,7 @@ def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
 def test_a_long_name_is_cut_in_the_picture_and_whole_in_the_sentence() -> None:
     picture = RingPicture([MemberRow(name="node-with-a-very-long-name", state="alive")])
     assert picture.spots[0].name == "node-with-a-ver…"
-    assert picture.sentence.startswith("A ring of 1 node; there is no leader")
+    assert picture.sentence.startswith("A cluster of 1 node; there is no leader")
     assert "node-with-a-very-long-name is dead" in describe(
         [MemberRow(name="node-with-a-very-long-name", state="dead")]
     )

@@ -39,7 +39,7 @@ async def test_members_of_a_new_team_do_everything_for_it_without_an_administrat
         assert ("hers.example" in page.text, "other.example" in page.text) == (True, False)
         form = (await desk.browser.get("token-create")).form("token-create")
         assert "username" not in form.values
-        assert "has to end" in (await desk.browser.submit(form, duration="")).wrong()["duration"]
+        assert "must expire" in (await desk.browser.submit(form, duration="")).wrong()["duration"]
         made = await desk.browser.submit(form, purpose="Kim, contractor", scope=("read",), username="blog")
         assert made.status == 200
         (token,) = desk.api.services.tokens.list()

@@ -81,7 +81,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         login = await submit(Browser(api), "login", secret=headers["Authorization"].removeprefix("Bearer "))
         assert "only the scope 'report'" in login.text
         listed = (await (await administrator(api)).get("tokens")).text
-        assert ("No access to certificates" in listed, "can still see" in listed) == (True, False)
+        assert ("No access to certificates" in listed, "can still read" in listed) == (True, False)
 
 
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
@@ -113,6 +113,6 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
         assert (host.duration, host.renewal) == ("30d", None)
         assert await as_administrator("PUT", f"token/{host.id}/renewal", renewable_for="1y") == 400
         page = await desk.browser.get(f"tokens?q={host.id}")
-        assert "Renewable for 30 days" in page.text
+        assert "Allow renewal for 30 days" in page.text
         await desk.browser.submit(page.form("token-renewal"))
         assert tokens.get(host.id).renewal.until == host.expires

@@ -206,7 +206,7 @@ async def test_a_restricted_token_says_what_it_reaches() -> None:
         assert "Restricted to *.a.example issuer te*" in page.text
         (token,) = api.services.tokens.list()
         assert token.limits_reading
-        assert "neither see nor change others" in (await admin.get("token-create")).text
+        assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
 
 async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_click() -> None:
@@ -216,9 +216,9 @@ async def test_a_token_of_the_first_release_is_restricted_in_reading_with_one_cl
         await api.world.reconciler.run_once()
         admin = await administrator(api)
         page = await admin.get("tokens")
-        assert "It can still see all certificates of its owner" in page.text
+        assert "The token can still read all certificates of its owner" in page.text
         assert "b/ never matches" in page.text
-        assert "still sees them" in (await admin.get("token-replace?id=old")).text
+        assert "can still read them" in (await admin.get("token-replace?id=old")).text
         done = await admin.submit(page.form("token-limit"))
         assert "can now read only" in (await admin.follow(done)).said
         assert not (await admin.get("tokens")).has_form("token-limit")

@@ -59,7 +59,7 @@ async def test_all_are_replaced_by_new_keys_whatever_the_calendar_says_and_the_o
         assert len(operating.renewing.ca.placed) == 40
         said = {one["event"]: one for one in logs}
         assert said["operation started"]["selector"] == {"all": True}
-        assert said["certificate issued"]["reason"] == "bulk action 1: replace"
+        assert said["certificate issued"]["reason"] == "bulk operation 1: replace"
         assert said["operation done"]["id"] == "1"
         assert operating.items("1", "left") is None  # it is over
         await trio.sleep(DAY)
@@ -108,7 +108,7 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
         assert await owners("!alice", "!bob") == {"!carol"}
         assert await owners("!carol") == {"!carol"}
         for wrong in (["!alcie"], ["!carol", "!alice"], ["!alice", "!bob", "!!carol"]):
-            with pytest.raises(InvalidRequest, match="leaves out an owner"):
+            with pytest.raises(InvalidRequest, match="excludes an owner"):
                 await owners(*wrong)
 
 
@@ -122,7 +122,7 @@ async def test_the_client_of_an_earlier_certificate_is_to_renew_it(autojump_cloc
         await trio.sleep(10)
         running, progress = await operating.look()
         assert (running, progress.total, progress.left, progress.waiting_for_host) == ("running", 1, 1, 1)
-        assert state.demands_on(with_serial(theirs, "a1")).forced == "bulk action 1: replace"
+        assert state.demands_on(with_serial(theirs, "a1")).forced == "bulk operation 1: replace"
         assert state.demands_on(theirs).forced == ""  # nobody has named that one
         state.publish(replace(theirs, others=f"a1:1:{until}:replaced"))
         await trio.sleep(10)
@@ -162,7 +162,7 @@ async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojum
         third = (await world.certificates.renew(first.id, "a test")).certificate
         await trio.sleep(60)
         preview = await world.operations.preview(OperationKind.REVOKE, OperationParams(serials=(first.serial,)))
-        assert (preview.total, preview.warnings[0][:49]) == (1, "certificates selected by the serial numbers of ea")
+        assert (preview.total, preview.warnings[0][:49]) == (1, "certificates selected by the serial number of an ")
         for number, (kind, old, more) in enumerate((("revoke", first, {}), ("replace", second, {"revoke": True})), 1):
             await operating.start(kind, serials=(old.serial,), reason="superseded", **more)
             await trio.sleep(120)
@@ -202,7 +202,7 @@ async def test_it_is_said_which_serial_numbers_an_operation_does_nothing_about(a
         made, other = await operating.make(2)
         world, until = operating.renewing.world, milliseconds(NOW + timedelta(days=50))
         world.state.publish(replace(made, others=f"a1:1:{until},b2:1:{milliseconds(NOW)}"))
-        earlier = r"earlier certificates, about which this does nothing: a1 \(alice/test/0\.example\)\."
+        earlier = r"earlier certificate versions, which this operation skips: a1 \(alice/test/0\.example\)\."
         with pytest.raises(InvalidRequest, match=f"this selection: serial numbers of {earlier}"):
             await operating.start("replace", serials=("a1",))
         named = OperationParams(serials=("a1", "b2", "c3", other.serial))
@@ -210,13 +210,13 @@ async def test_it_is_said_which_serial_numbers_an_operation_does_nothing_about(a
         assert preview.total == 1
         first, second = preview.warnings
         assert re.search(earlier, first)
-        assert second == "serial numbers that the selection finds no certificate for: b2, c3"
+        assert second == "serial numbers that match no selected certificate: b2, c3"
         # Who revokes the current one revokes all.
         everything = OperationParams(serials=("a1", made.serial))
         assert len((await world.operations.preview(OperationKind.REVOKE, everything)).warnings) == 1
         # Who revokes an earlier one is not told that the current one is deleted.
         (only,) = (await world.operations.preview(OperationKind.REVOKE, OperationParams(serials=("a1",)))).warnings
-        assert "the current ones stay" in only
+        assert "the current versions stay" in only
 
 
 async def test_a_serial_number_of_two_cas_needs_the_issuer_that_is_meant(autojump_clock: trio.abc.Clock) -> None:
@@ -406,7 +406,7 @@ async def test_what_is_being_renewed_when_a_revocation_begins_is_revoked_before_
         assert operating.revoked == [1, 1]
         (noted,) = (it for it in logs if it["event"] == "audit")
         assert (noted["action"], noted["object"], noted["owner"]) == ("certificate.revoke", one.id.key, one.owner)
-        assert "bulk action 1 of a test" in noted["detail"]
+        assert "bulk operation 1 started by a test" in noted["detail"]
         assert operating.certificates == []
         assert (await operating.look())[0] == "done"
 
@@ -484,7 +484,7 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
         params: dict[str, Any] = {"all": True, "revoke": True, "reason": "1"}
         preview = await world.operations.preview(OperationKind.REPLACE, OperationParams(**params))
         assert (preview.total, preview.host_keys) == (3, 1)
-        assert preview.warnings[0].startswith("certificates whose host has to make a new key: 1. Until then")
+        assert preview.warnings[0].startswith("certificates whose host must generate a new key: 1. Until then")
         await operating.start(**params)
         await trio.sleep(11 * HOUR)  # also beyond its time
         state, progress = await operating.look()
@@ -593,7 +593,7 @@ async def test_windows_are_asked_for_at_once_and_a_new_certificate_is_replaced_a
             ca.windows[one.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
         preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, OperationParams(ari=True))
         assert preview.total == 0  # as far as is known
-        assert "fetched from the CAs again" in preview.warnings[-1]
+        assert "refreshed when the operation starts" in preview.warnings[-1]
         await operating.start(ari=True, revoke=True)
         await trio.sleep(60)
         assert {one.domain for one in operating.certificates if one.renewal_count == 2} == moved
@@ -649,7 +649,7 @@ async def test_certificates_are_revoked_and_deleted_and_none_of_them_renewed_bef
         assert progress.failures[0].error == "not revoked: the CA is away"
         *selected, _other = sorted(operating.certificates, key=lambda one: one.domain == "11.example")
         for one in selected:
-            assert operating.renewing.plans.describe(one)["reason"] == "bulk action 1 revokes it"
+            assert operating.renewing.plans.describe(one)["reason"] == "bulk operation 1 will revoke this certificate"
         await operating.renewing.world.operations.change("1", OperationState.PAUSED)
         away = False
         await trio.sleep(9 * HOUR)
@@ -712,7 +712,7 @@ async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(a
         assert (await world.operations.preview(OperationKind.RENEW, params)).seconds == 12.5
         settings.go_by(attrs.evolve(settings.config, issuers={}))
         preview = await world.operations.preview(OperationKind.RENEW, params)
-        assert preview.warnings == ("certificates that wait until issuer 'test' is configured: 20",)
+        assert preview.warnings == ("certificates that can't be processed until issuer 'test' is configured: 20",)
         assert world.ca.requests[20:] == []
         assert list(world.operations.list()) == []
 
@@ -752,7 +752,7 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
         kept = [one.id for one in operations.list()]
         assert kept == [str(number) for number in range(75, 5, -1)]
         assert len(await storage.list("certificates/.acme-manager/operations")) == 70
-        with pytest.raises(Conflict, match="20 operations in progress"):
+        with pytest.raises(Conflict, match="20 bulk operations are already in progress"):
             await operating.start(all=True)
         storage.down = StorageUnavailable("away")
         with pytest.raises(StorageUnavailable):
@@ -812,4 +812,4 @@ async def test_what_somebody_removes_before_its_turn_counts_as_removed_not_as_do
             await trio.sleep(HOUR)
             state, found = await operating.look(id)
             assert (state, found.done, found.left, found.removed) == ("done", total - 2, 0, 2)
-            assert found.in_words == f"{total - 2} of {total} done, 2 removed meanwhile"
+            assert found.in_words == f"{total - 2} of {total} done, 2 deleted in the meantime"

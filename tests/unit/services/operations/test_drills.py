@@ -126,5 +126,5 @@ async def test_a_drill_with_nothing_to_replace_replaces_nothing(autojump_clock: 
         params = OperationParams(owners=("nobody",), share=5)
         preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, params)
         assert preview.total == 0
-        with pytest.raises(InvalidRequest, match="only for operations that replace"):
+        with pytest.raises(InvalidRequest, match="only allowed for operations that replace"):
             await operating.renewing.world.operations.selected(OperationParams(all=True, share=5))

@@ -41,14 +41,14 @@ async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_
         world.state.publish(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
         preview = await world.operations.preview(OperationKind.REPLACE, OperationParams(**GENTLY))
         assert (preview.total, preview.per_day, preview.seconds) == (50, 50, DAY)
-        unable = {one.key: one.error.partition(" makes")[0] for one in preview.unable}
-        assert unable == {"alice/client": "Caddy/2", "alice/host": "its host"}
+        unable = {one.key: one.error.partition(" generates")[0] for one in preview.unable}
+        assert unable == {"alice/client": "Caddy/2", "alice/host": "the host"}
         same = OperationParams(names=("0.example",), new_key_type=OLD)
         assert (await world.operations.preview(OperationKind.REPLACE, same)).unable == ()
         renewal = await world.operations.preview(OperationKind.RENEW, OperationParams(names=("0.example",)))
         assert renewal.warnings == (
             "certificates that keep the key of their host: 1",
-            "certificates that their ACME clients renew, in one of their next runs: 1",
+            "certificates that their ACME clients will renew in an upcoming run: 1",
         )
 
         await operating.start(**GENTLY)

@@ -122,10 +122,10 @@ async def test_what_can_not_be_meant_or_is_too_early_is_refused(autojump_clock: 
 
     async with open_operating(fallback={"second": second_ca()}, cluster=Older()) as operating:
         await operating.make(1)
-        for params, words in (({}, "it is missing"), ({"to": "secnd"}, "did you mean 'second'")):
+        for params, words in (({}, "none was given"), ({"to": "secnd"}, "did you mean 'second'")):
             with pytest.raises(InvalidRequest, match=words):
                 await operating.start("move", all=True, **params)
-        with pytest.raises(InvalidRequest, match="only for operations that move"):
+        with pytest.raises(InvalidRequest, match="only allowed for operations that move"):
             await operating.start("renew", all=True, to="second")
         with pytest.raises(Conflict, match="until every node runs this version"):
             await operating.start("move", all=True, to="second")
@@ -140,7 +140,7 @@ async def test_a_preview_names_the_caa_records_that_are_in_the_way(autojump_cloc
         operations, params = operating.renewing.world.operations, OperationParams(all=True, to="second")
         refused, unknown, *_ = (await operations.preview(OperationKind.MOVE, params)).warnings
         assert refused == (
-            "CAA records don't let 'second' issue for 1.example, so it gets no order for that: "
+            "CAA records don't let 'second' issue for 1.example, so no order is placed for these names: "
             'CAA 0 issue "first.test" at 1.example is for a different CA; '
             'add the record: 1.example. CAA 0 issue "second.test"'
         )
