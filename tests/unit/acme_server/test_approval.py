@@ -157,7 +157,7 @@ async def test_whoever_fills_the_list_keeps_nobody_out_and_an_administrator_clea
         answer = await house.http.delete("/api/v1/acme-account/pending", headers=ADMIN)
         assert (answer.status_code, await waiting(house)) == (204, [])
         (entry,) = await entries(house, action="acme_account.clear")
-        assert entry.detail == "100 forgotten"
+        assert entry.detail == "100 pending clients removed"
         await registered(house)
 
 

@@ -88,7 +88,7 @@ async def test_the_page_shows_who_is_there_who_leads_and_what_is_missing() -> No
         assert "node-1 leader" in rows[0]
         assert "Dead Remove node-2 yes" in rows[1]
         assert "5 minutes ago" in rows[1]
-        assert "Missing Forget node-3 yes" in rows[2]
+        assert "Missing Remove node-3 yes" in rows[2]
         links = {link["href"] for link in page.root.all("a") if "forget" in link["href"]}
         assert links == {"cluster-forget?name=node-2", "cluster-forget?name=node-3"}
 
