@@ -81,8 +81,8 @@ class ClientMetrics:
         self.created = counter("local_certificate_created_total", "Certificates that the agent requested for this host")
         self.deleted = counter("local_certificate_deleted_total", "Certificates that the agent deleted")
         self.operations = counter(
+            "local_certificate_operations_total",
             "Certificates that the agent created or deleted on the server, by issuer",
-            "Created and deleted",
             "issuer",
             "operation",
         )

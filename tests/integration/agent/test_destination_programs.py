@@ -179,7 +179,7 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
         env = {"AWS_REGION": "eu-central-1", "AWS_ENDPOINT_URL": url}
         env |= {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
         first, second = certificate("www.example.test"), certificate("www.example.test")
-        assert "a new certificate" in (await ask(tmp_path, acm, "preview", first, **env))["would"]
+        assert "under a new ARN" in (await ask(tmp_path, acm, "preview", first, **env))["would"]
         assert "not been imported" in (await ask(tmp_path, acm, "verify", first, **env))["error"]
         assert await ask(tmp_path, acm, "deploy", first, **env) == {}
         assert await ask(tmp_path, acm, "verify", first, **env) == {}

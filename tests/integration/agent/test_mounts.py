@@ -72,7 +72,7 @@ async def test_a_container_that_keeps_an_old_version_is_told(host: Host) -> None
             assert (root / str(file).lstrip("/")).read_text() == first
             (warning,) = load_client(config, {}).warnings
             assert warning.where == "common.certificate_plain_files"
-            assert "a file of ca/example.com, and still sees an earlier version" in warning.message
+            assert "a single file of ca/example.com, and still sees an earlier version" in warning.message
             (undone,) = host.server.reports[-1]["undone"]
             assert undone.partition(": ")[2] in warning.message
     assert load_client(config, {}).warnings == ()

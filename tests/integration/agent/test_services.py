@@ -171,7 +171,7 @@ def test_each_service_shows_its_renewed_certificate(machine: System) -> None:
     machine.run(renew % "mail")
     reports = f"{asking}/certificate/reports?name=mail"
     until(machine, f"{reports} | grep 'dovecot serves an outdated certificate'")
-    [remedy] = re.findall(r"UTC: ([^\";]+);", machine.run(reports))
+    [remedy] = re.findall(r"To fix this: ([^\";]+);", machine.run(reports))
     assert remedy == "systemctl reload dovecot"
     home = asking.removesuffix("/api/v1") + "/ui/"
     until(machine, f"{home} | grep 'dovecot serves an outdated certificate'")
