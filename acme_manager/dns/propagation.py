@@ -49,7 +49,7 @@ def explain(answers: Mapping[tuple[str, Server], ServerAnswer], timeout: float, 
         parts[_COMPLAINTS:] = [f"and {len(parts) - _COMPLAINTS} more"]
     remedy = f"{why}If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
     return DnsFailed(
-        f"the challenge record is not visible in DNS after {timeout:g} s: {'; '.join(parts)}. {remedy}",
+        f"TXT record not visible in DNS after {timeout:g} s: {'; '.join(parts)}. {remedy}",
         server=str(missing[0][0]),
     )
 

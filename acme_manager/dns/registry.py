@@ -388,7 +388,7 @@ class _LibrarySource(_PluginSource):
     def remedy(self, name: str) -> str:
         if self.installed or name not in type(self).all():
             return ""
-        return f"this provider requires {self.name}: {how_to_add(self.name)}"
+        return f"{self.name} provides it: {how_to_add(self.name)}"
 
 
 @attrs.frozen

@@ -84,7 +84,7 @@ def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
     known = sets(a_set("corp", "example.com", owners=("team-*",)))
     with pytest.raises(DnsFailed, match=r"; did you mean '_acme-challenge\.example\.com'\?"):
         choose(known, AUTO, "_acme-challenge.exmaple.com", "team-web")
-    with pytest.raises(DnsFailed, match=r"\(dns_credentials\)$"):
+    with pytest.raises(DnsFailed, match=r"dns_credentials in config\.yml$"):
         choose(known, AUTO, "_acme-challenge.exmaple.com", "alice")
 
 

@@ -89,7 +89,7 @@ async def test_a_failure_has_the_plugin_s_own_words_where_it_has_any(
     writer = provider(plugin(tmp_path, f"echo planted-stderr >&2; {body}", env={"TOKEN": "planted"}))
     with pytest.raises(DnsFailed) as caught:
         await writer.put_txt(NAME, "value")
-    assert f"plugin 'p' failed to present the record of {NAME}: {said}" in str(caught.value)
+    assert f"plugin 'p' failed to present the TXT record {NAME}: {said}" in str(caught.value)
     assert "planted" not in str(caught.value)
     found = classify(caught.value)
     assert (found.name, found.retry_after) == (cause, retry_after)

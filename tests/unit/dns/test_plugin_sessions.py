@@ -99,5 +99,5 @@ async def test_a_process_that_dies_while_it_holds_is_reported_when_the_record_is
     holding = provider(tmp_path, "os.remove = lambda _: os.kill(os.getpid(), 9)\nhold()")
     async with holding.lasting():
         await holding.put_txt(NAME, "one")
-        with pytest.raises(DnsFailed, match="failed to hold the record"):
+        with pytest.raises(DnsFailed, match="failed to hold the TXT record"):
             await holding.remove_txt(NAME, "one")

@@ -24,7 +24,7 @@ def test_the_error_names_only_servers_that_did_not_show_the_record() -> None:
     error = explain({("a.test", FIRST): YES, ("a.test", SECOND): NO}, 60)
     expected = "ns2.test (192.0.2.2:53) does not return the TXT record of a.test: it says no"
     remedy = "If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
-    assert str(error) == f"not visible in DNS after 60 s: {expected}. {remedy}"
+    assert str(error) == f"TXT record not visible in DNS after 60 s: {expected}. {remedy}"
     assert error.server == str(SECOND)
 
 

@@ -211,7 +211,7 @@ async def test_a_trace_of_a_provider_that_is_gone_says_so(solver: DnsSolver) -> 
 
 
 async def test_a_trace_that_is_none_is_refused(solver: DnsSolver) -> None:
-    with pytest.raises(DnsFailed, match="lacks 'name'"):
+    with pytest.raises(DnsFailed, match="has no 'name'"):
         await solver.remove([{"type": "dns-01", "provider": "memory"}])
 
 
@@ -294,7 +294,9 @@ async def test_a_record_in_another_zone_than_this_host_sees_is_told_with_the_set
     shared.propagation = Propagation(shared.lookup)
     solver = shared.solver("memory")
     planned = await solver.plan([Challenge(parse_identifier("host.lan.corp.test"), "dns-01", "t", "t.key")])
-    with pytest.raises(DnsFailed, match=r"its zone corp\.test: if only .* set dns_zones\.lan\.corp\.test\.resolvers"):
+    with pytest.raises(
+        DnsFailed, match=r"its zone corp\.test: if the zone .* set dns_zones\.lan\.corp\.test\.resolvers"
+    ):
         async with solver.presented(planned):
             pytest.fail("not reached")
 

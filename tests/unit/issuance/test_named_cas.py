@@ -86,7 +86,13 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
     [
         ("Let's Encrypt", {"days": 30}, "remove 'days'", "rejected", Cure.PERSON),
         ("step-ca", {"days": 30}, "remove 'days'", "rejected", Cure.PERSON),
-        ("Let's Encrypt", {"profile": "tlsclient"}, "only classic, shortlived, tlsserver", "rejected", Cure.PERSON),
+        (
+            "Let's Encrypt",
+            {"profile": "tlsclient"},
+            "choose one of: classic, shortlived, tlsserver",
+            "rejected",
+            Cure.PERSON,
+        ),
         ("Let's Encrypt", {}, "Please visit: https://ca.test/sfe/v1/unpause?jwt=x", "paused", Cure.PERSON),
     ],
 )

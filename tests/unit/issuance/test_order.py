@@ -116,7 +116,9 @@ async def test_a_profile_is_passed_on_or_refused_by_what_the_ca_offers(
     ca = FakeCa(meta={"profiles": {"classic": "", "shortlived": ""}})
     async with opened(ca, tmp_path) as issuer:
         await issue(issuer, make_request(profile="shortlived", days=10))
-        with pytest.raises(IssuanceFailed, match="does not offer the profile 'tls', only classic, shortlived"):
+        with pytest.raises(
+            IssuanceFailed, match="does not offer the profile 'tls'; choose one of: classic, shortlived"
+        ):
             await issue(issuer, make_request(profile="tls"))
     assert ca.placed[0]["profile"] == "shortlived"
     assert ca.placed[0]["notAfter"] == "2026-01-12T00:00:00Z"

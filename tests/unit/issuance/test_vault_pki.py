@@ -34,7 +34,7 @@ def issuer_of(engine: AsyncMock) -> PkiIssuer:
 
 async def test_a_record_that_can_not_be_read_is_refused_as_by_other_cas_and_not_sent_to_the_engine() -> None:
     engine = AsyncMock()
-    with pytest.raises(IssuanceFailed, match="issuer 'house': not a certificate"):
+    with pytest.raises(IssuanceFailed, match="issuer 'house': the data is not a certificate"):
         await issuer_of(engine).revoke("nonsense")
     engine.ask.assert_not_called()
 
@@ -76,12 +76,12 @@ async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certific
     leaf = signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))
     engine.ask.return_value = {"certificate": leaf, "issuing_ca": signed(x509.OCSPNoCheck())}
     request = OrderRequest(identifiers=names, csr=make_csr(KEY, names))
-    await check(engine, request, "name IP:10.1.2.3 in subjectAltName")
+    await check(engine, request, "with IP:10.1.2.3 in subjectAltName")
     with capture_logs() as logs:
         await check(
             engine, attrs.evolve(request, replaces=signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))), ""
         )
-    assert "name IP:10.1.2.3 in subjectAltName" in logs[0]["reason"]
+    assert "with IP:10.1.2.3 in subjectAltName" in logs[0]["reason"]
 
 
 async def check(engine: AsyncMock, request: OrderRequest, wrong: str) -> None:

@@ -258,7 +258,7 @@ def test_a_node_that_does_not_read_what_is_in_storage_says_so_and_does_not_lead(
             await trio.sleep(60)
         assert not old.ring.leads()
         [said] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
-        assert said.endswith("this program reads only those up to version 1. Upgrade ACME Manager on this node")
+        assert said.endswith("this release reads only up to version 1. Upgrade ACME Manager on this node")
         assert said == str(old.ring.why_not())
 
     virtually(story)

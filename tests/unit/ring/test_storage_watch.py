@@ -185,7 +185,7 @@ def test_no_storage_is_accepted_while_somebody_leads() -> None:
             await leader.ring.storage.accept()
         stranger = await restart(world, world.followers()[0], MemoryFence())
         await until(lambda: stranger.ring.storage.trouble, NOTICED)
-        with pytest.raises(Conflict, match=f"'{leader.name}' leads"):
+        with pytest.raises(Conflict, match=f"'{leader.name}' still leads"):
             await stranger.ring.storage.accept()
         with pytest.raises(WrongStorage):
             await stranger.ring.storage.require()
@@ -411,7 +411,7 @@ def test_storage_is_used_only_once_it_is_known_to_be_the_clusters(monkeypatch: p
 
         monkeypatch.setattr(MemoryFence, "read_identity", damaged)
         node = await world.start(1)
-        with pytest.raises(StorageUnavailable, match=r"\$\.id`\); `vault kv delete` it"):
+        with pytest.raises(StorageUnavailable, match=r"\$\.id`\); delete .* with `vault kv delete`"):
             await node.ring.storage.require()
         await trio.sleep(SOON)
         assert not node.ring.leads()

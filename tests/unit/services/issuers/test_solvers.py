@@ -90,7 +90,7 @@ async def test_what_was_put_is_removed_from_there_also_when_another_store_is_con
 async def test_traces_of_others_are_refused_and_the_own_ones_are_seen_to(tmp_path: Path, trace: Trace) -> None:
     store = solver("webroot", WebrootConfig(roots=(tmp_path,)))
     async with store.presented(own := await store.plan([challenge()])):
-        with pytest.raises(ChallengeFailed, match="stored cleanup record"):
+        with pytest.raises(ChallengeFailed, match="can't clean up"):
             await store.remove([trace, *own])
         assert not (tmp_path / ".well-known/acme-challenge/token").exists()
 
@@ -103,7 +103,7 @@ async def test_one_memcached_server_is_enough_and_none_is_not() -> None:
             assert sent == [expected]
         none = solver("memcached", MemcachedConfig(servers=(("127.0.0.1", bad), ("127.0.0.1", 1))))
         with pytest.raises(
-            ChallengeFailed, match=r"SERVER_ERROR out of memory; memcached server 127\.0\.0\.1:1: it can't"
+            ChallengeFailed, match=r"SERVER_ERROR out of memory; memcached server 127\.0\.0\.1:1: the connection failed"
         ):
             async with none.presented(await none.plan([challenge()])):
                 pytest.fail("it began")
@@ -226,7 +226,7 @@ async def test_what_another_order_has_put_there_since_stays() -> None:
 async def test_what_was_presented_in_another_way_is_told(others: Sequence[Trace]) -> None:
     tls = TlsChallenges(shared := SingleNode(), lambda: True)
     async with tls.presented([trace("a.test", "a")]):
-        with pytest.raises(ChallengeFailed, match="created with another method"):
+        with pytest.raises(ChallengeFailed, match="with another method"):
             await tls.remove([*others, trace("a.test", "a")])
         assert list(shared.items("")) == []
 
@@ -339,12 +339,13 @@ async def test_a_look_ahead_shows_the_record_to_create() -> None:
             (
                 False,
                 "*.example.com: no TXT record authorizes the issuer's ACME account",
-                f'create: _validation-persist.example.com. IN TXT "ca.test; accounturi={ACCOUNT}; policy=wildcard"',
+                "create this DNS record: _validation-persist.example.com. IN TXT "
+                f'"ca.test; accounturi={ACCOUNT}; policy=wildcard"',
             ),
             (
                 False,
                 "www.example.com: no TXT record authorizes the issuer's ACME account",
-                f'create: _validation-persist.www.example.com. IN TXT "ca.test; accounturi={ACCOUNT}"',
+                f'create this DNS record: _validation-persist.www.example.com. IN TXT "ca.test; accounturi={ACCOUNT}"',
             ),
         ]
         (challenge,) = [one for one in found if one.check == "challenge"]

@@ -222,7 +222,12 @@ async def test_caa_records_that_can_not_be_looked_up_are_an_unknown_of_that_name
 @pytest.mark.parametrize(
     ("provider", "name", "ok", "words"),
     [
-        ("zoned", "www.example.com", True, "belongs at www.auth.test (CNAME), in zone auth.test, which the provider"),
+        (
+            "zoned",
+            "www.example.com",
+            True,
+            "belongs at www.auth.test (CNAME), in zone auth.test, which the DNS provider",
+        ),
         ("zoned", "*.www.example.com", True, "belongs at www.auth.test (CNAME)"),
         ("zoned", "example.com", False, "in zone example.com, but name server 192.0.2.53:53 is not authoritative"),
         (
@@ -292,7 +297,7 @@ async def test_servers_are_asked_only_about_names_that_the_token_may_have(look: 
         ("tlsserver", 25, True, "no common name"),
         ("tlsserver", 26, False, "26 names, but the profile allows only 25"),
         ("shortlived", 25, True, "up to 25 names"),
-        ("tlsclient", 1, False, "does not offer 'tlsclient'"),
+        ("tlsclient", 1, False, "does not offer the profile 'tlsclient'"),
         ("new", 1, True, "the profile's limits are not known"),
     ],
 )
@@ -417,7 +422,7 @@ async def test_a_check_that_hangs_or_breaks_is_an_unknown_and_hides_nothing(
         assert found["challenge"].ok is None
         assert "within" in found["challenge"].detail
         assert found["issuer"].ok is None
-        assert "the log of alone says why" in found["issuer"].detail
+        assert "see the server log on node alone" in found["issuer"].detail
         assert found["operation"].ok is True
 
 
@@ -503,7 +508,7 @@ async def test_addresses_that_a_public_ca_can_not_reach_are_told() -> None:
             one for one in await look.found(**names, dns_challenge="plain") if "private addresses" in one.detail
         ]
         look.ca.said = IssuerFacts()  # a CA of one's own
-        assert not [one for one in await look.found(**names) if "private" in one.detail]
+        assert not [one for one in await look.found(**names) if "private addresses" in one.detail]
 
 
 async def test_wildcard_gets_no_http_challenge_advice(look):

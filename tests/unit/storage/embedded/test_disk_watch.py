@@ -47,4 +47,4 @@ async def test_a_leader_whose_disk_hangs_is_not_vouched_for(autojump_clock: Mock
         await Supervisor(node, EmbeddedMetrics(CollectorRegistry()))._vouch(bao)
     disk_goes_on.set()
     assert said == [False]
-    assert "the disk of storage takes no writes" in node.findings[PROGRAM]
+    assert "writes to the disk of storage hang" in node.findings[PROGRAM]
