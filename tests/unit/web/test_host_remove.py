@@ -109,7 +109,8 @@ async def test_a_leaked_key_is_replaced_and_who_should_not_read_the_new_one_ends
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})
         stranger = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
         script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
-        assert "by '\"'\"'stranger'\"'\"'. If you did not use it, lock out the host" in script
+        assert "by '\"'\"'stranger'\"'\"'. A code works only once" in script
+        assert "If you did not use it, lock out the host" in script
         host = await let_in(api, "example.com", "web-1")
 
         admin = await administrator(api)
