@@ -49,7 +49,7 @@ async def names_a_caller(node: Node, key: str) -> bool:
     """Whether the page Cluster says of each node who comes with a replaced key."""
     async with node.anonymous(**{"X-API-Key": key, "Accept": "application/json"}) as client:
         warned = (await client.get("/ui/cluster")).json()["warned"].values()
-    texts = [{one["text"] for one in lines} for lines in warned]
+    texts = ["\n".join(line["text"] for line in lines) for lines in warned]
     return len(texts) > 1 and all("127.0.0.1 still uses an admin API key that was rotated" in one for one in texts)
 
 
