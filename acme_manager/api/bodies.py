@@ -91,8 +91,8 @@ def _structure(record: Mapping[str, Any], shape: type[P], *, strict: bool = Fals
             )
         elif field not in readers and _limits(value) and (meant := _meant_by(field, shape)) and not sent.get(meant):
             message = (
-                f"unknown field '{within}{key[:40]}': did you mean '{meant}'? Correct or remove the field, because "
-                "ignoring it could drop a restriction"
+                f"unknown field '{within}{key[:40]}' is refused, because ignoring it could drop a restriction: "
+                f"did you mean '{meant}'?"
             )
             complaints.append(Complaint(within + key[:40], message))
         if field not in readers or value is None:

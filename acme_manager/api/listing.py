@@ -313,7 +313,7 @@ def _read_cursor(text: str, sort: str) -> Cursor:
         if type(cursor.value) is type(getattr(Certificate(), sort) if sort else ""):
             return cursor
     raise InvalidRequest(
-        "invalid paging cursor in 'after': use the 'next' URL from the previous response's Link header unchanged, "
+        "'after' must be a paging cursor: use the 'next' URL from the previous response's Link header unchanged, "
         "with the same 'sort'",
         "after",
     )

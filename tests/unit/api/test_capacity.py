@@ -60,7 +60,7 @@ async def test_when_an_owner_has_all_that_it_may_everybody_else_is_served() -> N
                 refused = await client.get(WAIT, headers=headers)
                 assert (refused.status_code, refused.json()["type"]) == (503, "/problems/busy")
                 assert refused.headers["Retry-After"] == "10"
-                assert "'alice' has 5 requests in progress" in refused.json()["detail"]
+                assert "'alice' has reached the limit of 5 concurrent requests" in refused.json()["detail"]
             for path, headers in (("/health", {}), ("/ready", {}), ("/api/v1/token", ADMIN), ("/api/v1/events", bob)):
                 assert (await client.get(path, headers=headers)).status_code == 200, path
             async with waiting(server, bob, SMALL.requests - SMALL.of_one):

@@ -248,7 +248,7 @@ async def test_what_an_older_leader_does_not_know_has_to_wait_until_it_is_update
         assert (answer.status_code, answer.text) == (status, text)
     else:
         assert (answer.status_code, answer.headers["Retry-After"]) == (503, "60")
-        assert "'node-b' can't do this" in answer.json()["detail"]
+        assert "'node-b' does not support this request" in answer.json()["detail"]
 
 
 async def test_an_older_leader_gets_no_token_with_a_purpose_which_it_would_ignore(
@@ -309,7 +309,7 @@ async def test_nodes_that_take_each_other_for_the_leader_pass_a_request_on_once(
         first.url, second.url = other.url, server.url
         answer = await client.post("/api/v1/token", json={}, headers=ADMIN)
         assert (answer.status_code, answer.json()["type"]) == (503, "/problems/not-leader")
-        assert answer.json()["detail"] == "'node-b' is no longer the leader"
+        assert answer.json()["detail"] == "'node-b' is no longer the leader: retry in a few seconds"
         assert "Retry-After" in answer.headers
         marked = await client.post("/api/v1/token", json={}, headers={**ADMIN, "X-Acme-Manager-Hop": "node-z"})
         assert (marked.status_code, marked.headers["X-Acme-Manager-Hop"]) == (503, "refused")

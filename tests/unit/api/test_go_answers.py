@@ -54,6 +54,14 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "create, bad domain": '400 invalid \'domain\' parameter: domain "a b" contains an invalid label "a b": '
         "enter a single domain name",
     },
+    "a CSR with other names gets the Go program's sentence, then the difference and the remedy": {
+        "create again, other SAN": "400 CSR Domains should match 'SAN' parameter. "
+        "SAN: [z.example.test] - CSR domains: []. The request has names that the CSR lacks: z.example.test. "
+        "Correct 'san', or generate a CSR with exactly the names in 'domain' and 'san'",
+        "create, SAN not in the CSR": "400 CSR Domains should match 'SAN' parameter. "
+        "SAN: [e.example.test] - CSR domains: []. The request has names that the CSR lacks: e.example.test. "
+        "Correct 'san', or generate a CSR with exactly the names in 'domain' and 'san'",
+    },
     "labels that would have no effect are refused, so the next request is the first for its name": {
         "create, bad labels": "400 'labels' must be like team=web,env=prod: 'env' is not a key=value pair",
         "create, unknown field": "201 application/json",
