@@ -269,7 +269,7 @@ FIELDS = (
     Field("http_challenge", "HTTP challenge", Change.ORDER),
     Field("csr", "CSR", Change.ORDER),
     Field("key_type", "Key type", Change.MEANING, Use.COLUMN),
-    Field("reuse_key", "Reuse the key on renewal", Change.EDIT),
+    Field("reuse_key", "Keep the key at renewals", Change.EDIT),
     Field("labels", "Labels", Change.EDIT, Use.COLUMN | Use.SEARCH | Use.API_SEARCH),
     Field("profile", "Profile", Change.ORDER, Use.COLUMN),
     Field("owner", "Owner", Change.NOBODY, Use.COLUMN | Use.SEARCH),
