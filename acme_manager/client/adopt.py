@@ -298,8 +298,8 @@ def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertific
     installed = versions.installed().certificate
     if installed and not installed.startswith(found.certificate):
         raise InstallRefused(
-            "a different certificate is already installed. To replace it, run 'rm "
-            f"{quote(str(versions.paths.certificate))}' and repeat the import"
+            "a different certificate is already installed. To replace it, repeat the import after: "
+            f"rm {quote(str(versions.paths.certificate))}"
         )
     parts = Parts(certificate=certificate, chain=found.chain, key=found.key)
     files = versions.install(parts, now, bundle=wanted.bundle)

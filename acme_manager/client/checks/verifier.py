@@ -285,7 +285,9 @@ class Verifier:
                 _log.warning("reload failed, the service still serves an old certificate", err=error, told="old_served")
             else:
                 _log.info(
-                    "reloaded a service that still served an old certificate", command=command, certificates=identities
+                    "service reloaded, because it still served an old certificate",
+                    command=command,
+                    certificates=identities,
                 )
         return {identity for identities in due.values() for identity in identities}
 

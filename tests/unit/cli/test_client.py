@@ -53,7 +53,11 @@ def test_config_check_starts_the_programs_of_destinations(
     check, program = ["-config-check", f"-client.config-path={path}"], path.parent / "shelf"
 
     def said(destination: str, code: int) -> str:
-        path.write_text(f"destinations: [{{name: nas, {destination}}}]\n")
+        path.write_text(
+            f"common: {{certificate_deploy: true, certificate_dir: {path.parent}/certificates}}\n"
+            "certificate: [{domain: nas.example.com, issuer: ca, destinations: [nas]}]\n"
+            f"destinations: [{{name: nas, {destination}}}]\n"
+        )
         assert main(check) == code
         return capsys.readouterr().out
 

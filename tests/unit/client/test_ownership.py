@@ -119,7 +119,7 @@ async def test_a_host_made_from_an_image_is_told_whose_certificate_it_has(host: 
     host.server.others = {"web1": "f"}
     for _ in range(2):
         [problem] = (await host.run()).problems
-        assert "that of web1 lists it: if this host was web1" in problem
+        assert "web1 still lists it: if this host was renamed from web1" in problem
     host.server.others = {}
     [problem] = (await host.run()).problems
     assert f"lists '{STAYING}' in its place" in problem

@@ -199,7 +199,7 @@ ORPHAN = beside(NeighbourState.GONE)
         ("remake new_key", "^the key does not match", {"disk": {"key_fits": False, **OTHER_KEY}}),
         ("fetch", "^the chain file is missing$", {"disk": {"chain": MISSING}}),
         ("keep", "", {"disk": {"chain": MISSING}, "wanted": {"bundle": True}, "present": {"bundle": True}}),
-        ("repair", "^jks, der must be created$", {"wanted": {"formats": (Format.JKS, Format.DER)}}),
+        ("repair", "must be created: jks, der$", {"wanted": {"formats": (Format.JKS, Format.DER)}}),
         (
             "repair",
             "^0644$",
@@ -225,10 +225,10 @@ ORPHAN = beside(NeighbourState.GONE)
         # A new one may be a mistake.
         (
             "keep blocked",
-            "^san changed, and x.example.com would be lost, but a typo$",
+            "^san changed, but .* x.example.com would be removed from the certificate and a typo$",
             {"present": ONE_MORE, **UNCLEAR},
         ),
-        ("keep blocked", "old certificate would be revoked, but", {"wanted": ONE_MORE, **UNCLEAR, "common": REVOKES}),
+        ("keep blocked", "old certificate would be revoked and", {"wanted": ONE_MORE, **UNCLEAR, "common": REVOKES}),
         ("remake", "", {"wanted": ONE_MORE, **UNCLEAR}),
         ("remake final", "", {"wanted": ONE_MORE, "common": REVOKES}),
         ("remake final", "", {"wanted": ONE_MORE, "common": REVOKES_HERE, "entry": None}),
@@ -301,10 +301,10 @@ ORPHAN = beside(NeighbourState.GONE)
         ("delete final", "", {**GONE, "elsewhere": {NAME: {}}}),
         (
             "keep",
-            "^1 deletions are due at once, more than -client.max-deletions=0 allows: it is",
+            "configuration, but 1 deletions are due at once, more than -client.max-deletions=0 allows",
             {**GONE, "max_deletions": 0},
         ),
-        ("keep", "but a typo", {**GONE, "max_deletions": 0, **UNCLEAR}),
+        ("keep", "because a typo", {**GONE, "max_deletions": 0, **UNCLEAR}),
         # Files are cleaned up.
         ("keep", "", {"cleanup": True}),
         ("remove final", "is neither on", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
@@ -313,9 +313,9 @@ ORPHAN = beside(NeighbourState.GONE)
             f"lists no certificates at all, .*; {BY_HAND}",
             {**GONE, **NOT_THERE, "alone": True, "cleanup": True, **PULLED},
         ),
-        ("keep blocked held", "but a typo$", {**CLEANED, **UNCLEAR}),
+        ("keep blocked held", "because a typo$", {**CLEANED, **UNCLEAR}),
         ("remove final", "", CLEANED),
-        ("keep", "^1 del", {**CLEANED, "max_deletions": 0}),
+        ("keep", "but 1 del", {**CLEANED, "max_deletions": 0}),
         ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
         # Only what the server has is installed.
         ("keep", "^up to date$", {**PULLED, **GONE}),
@@ -428,9 +428,7 @@ def test_all_deletions_are_made_or_none_if_there_are_too_many() -> None:
     given = replace(given, record={NAME: ENTRY, "ca/b.org": second}, server={**given.server, "ca/c.org": foreign})
     held = ["keep", "keep", "keep blocked held", "keep blocked held"]
     assert [in_short(step) for step in plan(given)] == held  # one at a time, unless told otherwise
-    assert plan(given)[-1].reason.startswith(
-        "2 deletions are due at once, more than -client.max-deletions=1 allows: it"
-    )
+    assert "2 deletions are due at once, more than -client.max-deletions=1 allows" in plan(given)[-1].reason
     for enough in (2, None):
         deletions = [in_short(step) for step in plan(replace(given, max_deletions=enough))][2:]
         assert deletions == ["delete final", "remove final"]

@@ -149,7 +149,7 @@ async def test_programs_get_one_document_and_people_the_rest(host: Host, capsys:
     assert f"still lists {NAME}" in said.err
     assert await Subcommands(runner=host.runner()).run("list", ()) == OK
     out, err = capsys.readouterr()
-    assert (out, err[:6]) == ("", "none: ")
+    assert (out, err.partition(".")[0]) == ("", "no certificates to show")
 
 
 async def test_without_a_confirmation_and_by_a_wrong_name_nothing_goes(
@@ -205,7 +205,7 @@ async def test_files_that_others_have_put_there_stay(host: Host, capsys: pytest.
     assert certificate.exists()
     said = capsys.readouterr().out
     assert f"{NAME} is also configured on these hosts: web1\n" in said
-    assert f"{certificate} stays" in said
+    assert f"{certificate} was not deleted" in said
 
 
 async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host) -> None:

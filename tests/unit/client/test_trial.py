@@ -42,7 +42,7 @@ async def test_it_is_ordered_installed_and_from_then_on_as_any_other(
 
 async def test_what_the_server_objects_to_is_ordered_only_with_yes(moved: Host) -> None:
     moved.server.refusing = True
-    with pytest.raises(NotRenewed, match="nothing was ordered: example"):
+    with pytest.raises(NotRenewed, match="preflight check failed: example"):
         await renew(moved)
     assert moved.server.calls == []
     assert await renew(moved, yes=True) == OK
