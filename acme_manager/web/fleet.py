@@ -151,7 +151,7 @@ def groups_of(found: CryptoInventory, viewer: Viewer) -> Sequence[CountGroup]:
         CountGroup(title="Lifetimes", filter="lifetime", counts=found.lifetimes, words=_CAPITALS),
         CountGroup(title="Profiles", filter="profile", counts=found.profiles, nothing="Default of the CA"),
         CountGroup(
-            title=("Challenges", " "),
+            title="Challenges",
             filter="challenge",
             counts=found.challenges,
             nothing="Unknown",
