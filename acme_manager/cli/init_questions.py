@@ -281,7 +281,10 @@ class Questions:
         """Ask for a variable of the DNS provider. Without a complaint about it, it may be left out."""
         if self.dialogue.at_terminal:
             usual = _USUAL.get(name, "")
-            meaning = complaint.replace("is not set; it must be ", "is ") or ("" if usual else "(Enter: none)")
+            expected = complaint.partition("; it must be ")[2]
+            meaning = f"is {expected}" if expected else complaint
+            if not meaning and not usual:
+                meaning = "(Enter: none)"
             return prompt(name, f"{name} {meaning}".rstrip(), str, None if complaint else usual)
         if complaint:
             raise wrong_flag(name, complaint)

@@ -233,7 +233,7 @@ class AcmeShSource(_PluginSource):
             name=_ACMESH,
             tier=Tier.MAPPED,
             source=self.name,
-            summary="runs a DNS script from acme.sh's dnsapi directory",
+            summary="acme.sh: any DNS script in its dnsapi directory",
             variables=(*_NEEDED, *_OPTIONAL),
         )
 

@@ -166,7 +166,7 @@ async def test_the_right_binding_is_accepted(tmp_path: Path, hmac: str) -> None:
         ({}, "set the issuer's 'eab', 'kid' and 'hmac'"),
         ({"eab": True, "kid": "kid-1", "hmac": "A" * 64}, "denied authorization"),
         ({"eab": True, "kid": "kid-2", "hmac": EAB_KEY}, "denied authorization"),
-        ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "hmac has 3 bytes"),
+        ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "'hmac' has 3 bytes"),
     ],
 )
 async def test_a_wrong_binding_is_an_error_that_says_what_to_change(

@@ -63,7 +63,8 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
         config = attrs.evolve(await make_role(bao), secret_engine="cubbyhole")
         async with open_vault(config, CollectorRegistry()) as storage:
             assert str(await storage.health()).endswith(
-                "is of type 'cubbyhole', but must be KV version 2: set it to a KV version 2 engine"
+                "is of type 'cubbyhole', but must be KV version 2: "
+                "set it to a KV version 2 engine, and restart the server"
             )
 
     with case("a version that will expire is not deleted yet, and people are told that it will"):

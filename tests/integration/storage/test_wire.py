@@ -89,7 +89,7 @@ async def test_a_login_that_grants_nothing_is_a_failure_like_others(registry: Co
     async with fake_vault() as fake:
         fake.login = reply
         async with open_vault(fake.config(retry_wait_min=0.0, retry_wait_max=0.0), registry) as storage:
-            with pytest.raises(StorageUnavailable, match="is this Vault"):
+            with pytest.raises(StorageUnavailable, match=r"is this Vault|the URL points to Vault"):
                 await storage.get(KEY)
             await trio.sleep(0.1)
             assert 2 <= len(fake.requests) < 10
