@@ -212,7 +212,10 @@ class ClockWatch:
         _log.warning(
             "the system clock jumped: it was set, or the machine was suspended",
             jump=f"{span(abs(step))} {'ahead' if step > 0 else 'back'}",
-            remedy="check the time with timedatectl: tokens that appear expired are rejected, and deleted after a day",
+            remedy=(
+                "Run timedatectl. If the time is right, no action is needed. If the clock is ahead, correct it within "
+                "a day, or API tokens are deleted before they have really expired"
+            ),
         )
         self._nodes.clear()
         for call in self.jumped:

@@ -104,7 +104,9 @@ class Notifier:
                 await self._address(one)
             except MessageFailed as error:
                 _log.warning(
-                    "can't read a receiver's URL, so it gets no notifications", receiver=one.name, error=str(error)
+                    "a notification receiver gets nothing, because its URL can't be read; check common.notifications",
+                    receiver=one.name,
+                    error=str(error),
                 )
 
     async def address_mark(self, receiver: Receiver, known: str) -> str:
@@ -138,7 +140,12 @@ class Notifier:
         warning = in_words(report.failed.values())
         if report.failed:
             self.failed.labels(name).inc()
-            _log.error("notification not delivered to all recipients", **about, error=warning, row="messages")
+            _log.error(
+                "notification not delivered to all recipients; see the Notifications page",
+                **about,
+                error=warning,
+                row="messages",
+            )
         if report.in_clear:
             _log.warning("notification sent with an unencrypted password", receiver=name, reason=_IN_CLEAR)
             warning = "; ".join(filter(None, (warning, _IN_CLEAR)))
@@ -198,10 +205,10 @@ class Notifier:
             where = f"'{key}' from {value}"
             if found := await self.secrets.value(value, where):
                 return found
-            raise DnsFailed(f"{where}: the value is empty", cause="credentials")
+            raise DnsFailed(f"{where}: the value is empty; store the value there", cause="credentials")
         if not value.startswith(ENVIRONMENT):
             return value
         name = value.removeprefix(ENVIRONMENT)
         if not environ.get(name):
-            raise MessageFailed(f"'{key}': the environment variable {name} is not set")
+            raise MessageFailed(f"'{key}': the environment variable {name} is not set; add it to the .env file")
         return environ[name]
