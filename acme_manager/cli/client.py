@@ -83,7 +83,7 @@ def _run(flags: ClientFlags, command: str, names: Sequence[str]) -> int:
     if command or flags.dry_run or flags.import_from:
         from acme_manager.client.subcommands import Subcommands  # the service shows nobody tables
 
-        return trio.run(Subcommands(runner=runner).run, "acme-key" if command == "eab" else command, names)
+        return trio.run(Subcommands(runner=runner).run, command, names)
     if flags.once:
         return trio.run(agent.run_once, runner)
     trio.run(agent.serve, runner, registry)

@@ -1,4 +1,4 @@
-"""The subcommands: `status`, `list`, `get`, `renew`, `deliver`, `report`, `acme-key`, `revoke`, `delete`.
+"""The subcommands: `status`, `list`, `get`, `renew`, `deliver`, `report`, `eab`, `revoke`, `delete`.
 
 What they print is for people: coloured tables in a terminal, plain columns elsewhere, JSON on request.
 """
@@ -64,7 +64,7 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
     runner: Runner
 
     async def run(self, command: str, names: Names) -> int:
-        """Run one of flags.COMMANDS, or what the flags ask for."""
+        """Run a command of cli/agent_commands.py, or what the flags ask for."""
         if not command and self._flags.import_from:
             from acme_manager.client.adopt import import_from  # noqa: PLC0415 few do it, and once
 
@@ -73,7 +73,7 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             return code
         if not command:
             return await self.dry_run()
-        carry_out: Callable[[Names], Awaitable[int]] = getattr(self, command.replace("-", "_"))
+        carry_out: Callable[[Names], Awaitable[int]] = getattr(self, command)
         try:
             return await carry_out(names)
         except ManagerRefused as error:
@@ -177,7 +177,7 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
 
         return await report(self.runner, self._manager, names)
 
-    async def acme_key(self, names: Names) -> int:
+    async def eab(self, names: Names) -> int:
         """Print this token's ACME key, or what to enter at the ACME clients with these names."""
         known = [find_client(name) for name in names]
         clients = ", ".join(quote(one.name) for one in acme_clients())

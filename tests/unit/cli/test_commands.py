@@ -117,7 +117,7 @@ def test_eab_and_acme_key_are_the_same_command(monkeypatch, tmp_path):
         calls.append(names)
         return 0
 
-    monkeypatch.setattr(Subcommands, "acme_key", record)
+    monkeypatch.setattr(Subcommands, "eab", record)
     for name in ("eab", "acme-key"):
         assert client.main([name, "certbot", f"-client.config-path={tmp_path}/none.yml"]) == 0
     assert calls == [["certbot"], ["certbot"]]

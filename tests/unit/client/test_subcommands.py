@@ -220,18 +220,18 @@ async def test_the_tokens_acme_key_comes_with_lines_for_the_client_that_somebody
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     subcommands = Subcommands(runner=host.runner())
-    assert await subcommands.run("acme-key", ()) == OK
+    assert await subcommands.run("eab", ()) == OK
     said = capsys.readouterr().out
     assert "HMAC key   secret\n" in said
     assert "Proxmox VE" in said
-    assert await subcommands.run("acme-key", ("Traefik", "uacme")) == OK
+    assert await subcommands.run("eab", ("Traefik", "uacme")) == OK
     traefik, uacme = capsys.readouterr().out.split("\n\n", 1)
     assert traefik.startswith("# /etc/traefik/traefik.yml\ncertificatesResolvers:")
     assert "hmacEncoded: secret" in traefik
     assert uacme.endswith("uacme -a https://acme.test/acme/directory issue www.shop.example\n\n")
     assert host.server.calls == []
     with pytest.raises(NotFound, match="choose one of: certbot, 'certbot for nginx', "):
-        await subcommands.run("acme-key", ("iis",))
+        await subcommands.run("eab", ("iis",))
 
 
 async def test_renew_on_a_pull_only_host_says_where_to_renew(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
