@@ -39,7 +39,7 @@ def test_a_certificate_is_requested_renewed_and_revoked_with_every_step_seen_as_
             [re.compile("ordered"), re.compile("challenge"), re.compile("validated")]
         )
     expect(page.locator("h1 .status")).to_have_text("Issued")
-    expect(page.locator("#said")).to_contain_text("Issued")
+    expect(page.locator("#said")).to_contain_text("has been issued")
     expect(page.locator("#attempts .steps li.done")).to_have_count(6)
     assert alice.stayed()
 
@@ -74,7 +74,7 @@ def test_a_first_certificate_gets_from_an_empty_form_onto_a_host(
     page.get_by_label("Domains", exact=True).fill("https://host.example.test/, *.host.example.test")
     page.get_by_label("Issuer").select_option("pebble")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("#said")).to_contain_text("Issued")
+    expect(page.locator("#said")).to_contain_text("has been issued")
     page.get_by_text("Manual installation").click()
     page.get_by_role("link", name="Create a token for first").click()
     page.get_by_role("button", name="Create token").click()
@@ -195,7 +195,7 @@ def download_for_old_windows(person: Person) -> None:
     page = person.page
     person.clicks()
     page.locator("#download-menu summary").click()
-    page.get_by_role("link", name="Windows, Java").click()
+    page.get_by_role("link", name="PKCS#12").click()
     page.get_by_label("Password for the file").fill("a long password")
     page.get_by_label("For Windows Server 2016").check()
     file = person.download(page.get_by_role("button", name="Download"))
