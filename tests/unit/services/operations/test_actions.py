@@ -494,7 +494,7 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
         (present,) = [one for one in operating.certificates if one.csr]
         view = operating.renewing.plans.describe(present)
         assert (view["code"], view["new_key_wanted"]) == ("held", True)
-        with pytest.raises(InvalidRequest, match="bulk operation 1 replaces the key") as wrong:
+        with pytest.raises(InvalidRequest, match="bulk operation 1 is replacing") as wrong:
             await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="host.example"))
         assert wrong.value.where == "csr"
         with pytest.raises(InvalidRequest, match="create a new key"):
