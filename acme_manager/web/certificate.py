@@ -103,7 +103,7 @@ def wanted(viewer: Viewer, args: Mapping[str, str]) -> CertificateId:
     request = current_request()
     owner, issuer, domain, name = (args.get(one, "") for one in ("owner", "issuer", "domain", "name"))
     if not owner:
-        raise InvalidRequest("the URL lacks the parameter 'owner'", "owner")
+        raise InvalidRequest("the URL lacks the parameter 'owner': add it, or use the Certificates page", "owner")
     if not name and not (issuer and domain):
         raise InvalidRequest("the URL needs either the parameters 'issuer' and 'domain', or 'name'", "name")
     id = CertificateId(owner, "" if name else issuer, "" if name else domain, name)
@@ -366,7 +366,9 @@ async def file() -> Response:
     try:
         content = taken_from(Parts.of(stored).fullchain)
     except ValueError as error:
-        raise StorageUnavailable(f"the certificate '{id.key}' can't be read from storage: {error}") from error
+        raise StorageUnavailable(
+            f"the certificate '{id.key}' can't be read from storage: {error}. Try renewing the certificate"
+        ) from error
     return _as_file(stored, content.encode(), extension, _PEM)
 
 

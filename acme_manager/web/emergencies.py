@@ -82,7 +82,7 @@ def _plan(viewer: Viewer, form: Form) -> LockOutPlan:
     current_request().audited = f"{owner}/{host}"
     viewer.require_manager(viewer.owner)
     if not viewer.manages(owner):
-        raise NotFound(f"there is no host '{host}' that you may lock out")
+        raise NotFound(f"there is no host '{host}' that you may lock out: check its name and owner on the Hosts page")
     return services().host_access.lock_out_plan(owner, host)
 
 

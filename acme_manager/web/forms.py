@@ -73,7 +73,9 @@ class Form(Mapping[str, str]):
         try:
             pairs = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=_MOST_FIELDS, errors="strict")
         except ValueError as error:
-            raise FormRefused("the form can't be read: it is not UTF-8, or has too many fields") from error
+            raise FormRefused(
+                "the form is not UTF-8, or has too many fields: reload the page, and select fewer items"
+            ) from error
         found: dict[str, tuple[str, ...]] = {}
         complaints: dict[str, Complaint] = {}
         for name, value in pairs:
@@ -256,7 +258,10 @@ async def read_fields() -> Form:
     """Read the current request's fields. Raises FormRefused."""
     request = current_request()
     if request.headers.get("Sec-Fetch-Site", "same-origin") not in {"same-origin", "none"}:
-        raise FormRefused("this form was submitted from another site, and was rejected as a possible CSRF attack")
+        raise FormRefused(
+            "this form was submitted from another site, and was rejected as a possible CSRF attack: open the page on"
+            " this server, and submit the form there"
+        )
     body = await request.content()
     return await aside(len(body) > _MUCH, Form.read, body)
 

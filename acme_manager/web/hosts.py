@@ -161,7 +161,9 @@ async def redeliver(viewer: Viewer, form: Form) -> Response:
         viewer.require(Scope.UPDATE, owner, current_request().audited)
     found = [one for one in services().reports.of_host(owner, name) if one.report.redelivers]
     if not (found and may_change(viewer, owner)):
-        raise NotFound(f"there is no deployment target '{name}' that you may redeploy to")
+        raise NotFound(
+            f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
+        )
     services().reports.redeliver(*found)
     return go_to("hosts", said="redelivering")
 
@@ -190,7 +192,8 @@ async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Respon
         tokens += services().host_codes.behind(report)
     if not (tokens and viewer.manages(tokens[0].username)):
         raise NotFound(
-            f"no enrolled host '{host}' was found: to remove another host, revoke its token on the Tokens page"
+            f"no host '{host}' was enrolled with the install command. To remove a host that was set up manually,"
+            " revoke its token on the Tokens page"
         )
     return await page(
         "host_remove.html",

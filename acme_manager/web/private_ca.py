@@ -56,7 +56,9 @@ async def retire_page(viewer: Viewer, form: Form, error: BaseException | None) -
     """Ask for confirmation before a root is retired."""
     roots = [root for root in await root_records(form["issuer"]) if root.fingerprint == form["fingerprint"]]
     if not roots:
-        raise NotFound(f"issuer '{form['issuer']}' has no root with that fingerprint")
+        raise NotFound(
+            f"issuer '{form['issuer']}' has no root with that fingerprint: select a root on its Private CA page"
+        )
     return await page(
         "root_retire.html",
         viewer,
