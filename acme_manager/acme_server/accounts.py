@@ -273,7 +273,7 @@ class AcmeAccounts:
             self.share(account)
 
     async def _remove(self, id: str, token: str) -> None:
-        _log.info("unused or deactivated ACME account removed", id=id, token=token)
+        _log.info("unused or deactivated ACME account removed. No action is needed", id=id, token=token)
         self._shared.remove(id)  # first: `tidy` writes again what nodes know and storage lacks
         await self._storage.purge(keys.ACME_ACCOUNT.at(self._prefix, id))
 
@@ -321,4 +321,7 @@ class AcmeAccounts:
             kind: type[AcmeAccount | _Moved] = _Moved if "account" in secret.value else AcmeAccount
             return msgspec.convert(dict(secret.value), kind), secret.version
         except ValueError as error:
-            raise StorageUnavailable(f"the record of ACME account '{id}' can't be read: {error}") from error
+            raise StorageUnavailable(
+                f"the storage record of the ACME account '{id}' is damaged ({error}): ask an administrator to restore "
+                "it from a backup, or register a new account"
+            ) from error

@@ -389,7 +389,7 @@ class Fulfilment:
         self._ended.labels(order.issuer, outcome).inc()
         if ended.error is not None:
             _log.info(
-                "order from an ACME client failed",
+                "order from an ACME client failed. Fix the cause given in the error field, then run the client again",
                 order=order.id,
                 key=order.certificate,
                 error=ended.error.detail,

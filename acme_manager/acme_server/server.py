@@ -89,7 +89,7 @@ class MasterKey:
         told = Told(
             _log,
             "the ACME server's secret could not be read from storage; ACME clients can't use this node until a retry "
-            "succeeds",
+            "succeeds. Check that storage is reachable and unsealed",
         )
         while self._known is None:
             try:

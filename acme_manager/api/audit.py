@@ -283,4 +283,4 @@ async def _page(audit: Audit, query: AuditSearch, cursor: str) -> AuditPage:
         if not cursor and attempt:
             break
         await trio.sleep(_PAUSE)
-    raise StorageUnavailable(f"the audit log can't be read from storage: {error}")
+    raise StorageUnavailable(f"the audit log can't be read from storage: {error}. Retry when storage is available")

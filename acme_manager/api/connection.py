@@ -289,7 +289,8 @@ class Connection(TCPServer):
             return
         except Exception as error:  # noqa: BLE001
             _log.warning(
-                "HTTP connection closed after an unexpected error; other connections are not affected",
+                "HTTP connection closed after an unexpected error; other connections are not affected. No action is "
+                "needed unless this repeats",
                 error=repr(error),
             )
         finally:
@@ -414,7 +415,9 @@ class Http1(h11.Connection):
 
     def _read(self, request: h11.Request) -> h11.Request:
         if request.http_version == _HTTP2 and self._has_begun:
-            raise h11.RemoteProtocolError("HTTP/2 can only begin a connection", error_status_hint=505)
+            raise h11.RemoteProtocolError(
+                "this connection already uses HTTP/1.1: open a new connection to use HTTP/2", error_status_hint=505
+            )
         self._has_begun = True
         # Hypercorn would change to HTTP/2 for `Upgrade: h2c`. Then the proxy only copies bytes, and checks no further
         # request. Whoever wants HTTP/2 begins with it, or says so in the TLS handshake (RFC 9113 section 3).
@@ -435,6 +438,9 @@ def _without_authority(
         return request.target, headers
     url = _ABSOLUTE.fullmatch(request.target)
     if url is None:
-        raise h11.RemoteProtocolError("the request's target is neither a path nor a URL", error_status_hint=400)
+        raise h11.RemoteProtocolError(
+            "the HTTP request line is invalid: its target must be a path, such as /health, or an absolute URL",
+            error_status_hint=400,
+        )
     others = [(name, value) for name, value in headers if name != b"host"]
     return (url[2] or b"/") + (url[3] or b""), [(b"host", url[1]), *others]

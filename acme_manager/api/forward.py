@@ -90,7 +90,8 @@ class Forwarder:
             except NotLeader as error:  # nothing has been done: the next leader may do it
                 if trio.current_time() >= began + min(seconds, self._waits().leader):
                     _log.warning(
-                        "write request refused: it could not be forwarded to the leader, and nothing was changed",
+                        "write request refused: it could not be forwarded to the leader, and nothing was changed. The "
+                        "client can retry; if this repeats, check the Cluster page",
                         request_id=request.request_id,
                         reason=error,
                     )
@@ -172,7 +173,7 @@ class Forwarder:
         if waiting.cancelled_caught:
             _log.warning(
                 "this node has not received the leader's latest write yet; reads from this node may briefly return "
-                "old data",
+                "old data. No action is needed unless this repeats",
                 request_id=request.request_id,
                 stamp=stamp,
             )
@@ -228,7 +229,10 @@ class Forwarder:
             if request.url.scheme == "https":  # without the leader's own certificate, the system's CAs are loaded
                 self._context.current = await aside(not certificate, self._tls.toward, certificate)
         except (ConfigInvalid, ssl.SSLError) as error:  # our own files are being replaced
-            raise NotLeader(f"the leader '{leader}' can't be reached: {error}", leader) from error
+            raise NotLeader(
+                f"the leader '{leader}' can't be reached: {error}. Check this node's TLS certificate files, then retry",
+                leader,
+            ) from error
         return await exchange(self.wire, request, leader)
 
     async def look(self) -> Findings:

@@ -128,7 +128,8 @@ def note_request(services: Services, request: ApiRequest, view: object, response
         _note(services, request, view, response)
     except Exception:  # noqa: BLE001 the request has been served: its response must not suffer
         _log.exception(
-            "request could not be recorded in the audit log; the request itself was not affected",
+            "request could not be recorded in the audit log; the request itself was not affected. Please report this "
+            "as a bug",
             request_id=request.request_id,
         )
 

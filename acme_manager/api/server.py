@@ -210,7 +210,7 @@ class Listener:
         if self._unknown.due():
             _log.info(
                 "TLS connection refused: this port has no TLS certificate, because TLS is off or the certificate is "
-                "not issued yet",
+                "not issued yet. Use http:// for this port, or configure TLS",
                 client=_address(stream),
             )
         with trio.move_on_after(self.shared.limits.header), suppress(trio.BrokenResourceError):
@@ -361,7 +361,10 @@ async def _listen(flag: str, address: str) -> list[trio.SocketListener]:
     try:
         return await open_listeners(host, port, _BACKLOG)
     except OSError as error:
-        raise wrong_flag(flag, f"can't listen on '{address}': {error}") from error
+        raise wrong_flag(
+            flag,
+            f"can't listen on '{address}': {error}. Stop the program that uses the port, or choose another address",
+        ) from error
 
 
 def ring_settings(config: Configuration, flags: Flags) -> RingSettings:

@@ -129,7 +129,8 @@ class Tls(Reconfigurable):
         def switch() -> None:
             if made.identity and (self.identity is None or made.identity.pin != self.identity.pin):
                 _log.info(
-                    "the server's TLS key has changed; clients that pin the old key need the new pin",
+                    "the server's TLS key has changed; clients that pin the old key need the new pin, which is in "
+                    "tls_key",
                     tls_key=made.identity.pin,
                 )
             self._settings = new.tls
@@ -295,7 +296,7 @@ def rehearse(server: ssl.SSLContext, own: Credentials) -> tuple[bytes, str]:
     except ssl.SSLError as error:  # clients of another kind may be served nevertheless
         _log.warning(
             "the self-test of the server's TLS certificate failed; the certificate is used anyway, but some clients "
-            "may not be able to connect",
+            "may not be able to connect. Check the certificate and key files",
             error=str(error),
         )
     return certificate, ""

@@ -59,7 +59,7 @@ class TlsOrder:
         except (OSError, ValueError) as error:
             _log.warning(
                 "the local copy of the API's TLS certificate can't be read; the certificate will be loaded from "
-                "storage",
+                "storage. No action is needed",
                 file=str(self._copy),
                 error=str(error),
             )
@@ -98,7 +98,7 @@ class TlsOrder:
             except OSError as error:  # a full disk, for instance
                 _log.warning(
                     "the local copy of the API's TLS certificate could not be written; after a restart, this node "
-                    "must load the certificate from storage",
+                    "must load the certificate from storage. Check the free space and permissions of the directory",
                     file=str(self._copy),
                     error=str(error),
                 )

@@ -188,7 +188,8 @@ class OpenIdProvider:
             if kept is None:
                 raise
             _log.warning(
-                "the identity provider's discovery document could not be refreshed; logins use the cached copy",
+                "the identity provider's discovery document could not be refreshed; logins use the cached copy. If "
+                "this repeats, check that this server can reach ui.oidc.issuer_url",
                 error=str(error),
             )
             value = kept.value

@@ -230,7 +230,7 @@ class HostTokens:
                         await self.tokens.follow(token.id, found)
                         _log.info(
                             "host token from an earlier release is now bound to its certificates instead of their "
-                            "names",
+                            "names. No action is needed",
                             id=token.id,
                             certificates=found,
                         )

@@ -83,7 +83,9 @@ class Sessions:
     async def run(self) -> None:
         """Read the key before anybody logs in, and check regularly whether it has changed. Never returns."""
         told = Told(
-            _log, "the session key could not be read from storage; web UI logins fail until this node has the key"
+            _log,
+            "the session key could not be read from storage; web UI logins fail until this node has the key. Check "
+            "that storage is reachable and unsealed",
         )
         while True:
             try:
@@ -312,7 +314,9 @@ class EndedSessions:
         self._stored: dict[str, int] = {}  # those that `learn` has found
         self._unsaved: set[str] = set()
         self._trouble = Told(
-            _log, "logouts could not be saved to storage; they are in effect, and saving will be retried"
+            _log,
+            "logouts could not be saved to storage; they are in effect, and saving will be retried. Check that "
+            "storage is reachable and unsealed",
         )
         self._told: list[str] = []  # by this node, without a leader
         self.left = Bell()  # rings when there is something to store
@@ -423,7 +427,7 @@ class EndedSessions:
         except OSError as error:
             _log.warning(
                 "logouts could not be saved to disk; if all nodes restart before storage is available, these sessions "
-                "become valid again",
+                "become valid again. Check the free space and permissions of the directory",
                 path=str(self._file),
                 error=str(error),
             )
@@ -436,7 +440,8 @@ class EndedSessions:
             pass
         except OSError as error:
             _log.error(
-                "the file with unsaved logouts can't be read; these sessions may be valid again until they expire",
+                "the file with unsaved logouts can't be read; these sessions may be valid again until they expire. "
+                "Check the file's permissions, then restart this node",
                 path=str(self._file),
                 error=str(error),
             )
@@ -461,7 +466,8 @@ def _read_text(text: bytes, where: str) -> Mapping[str, int]:
         found = msgspec.json.decode(text, type=dict[str, int])
     except ValueError as error:  # written by a node of another version, or damaged
         _log.warning(
-            "a list of logouts is damaged and was skipped; these sessions may be valid again until they expire",
+            "a list of logouts is damaged and was skipped; these sessions may be valid again until they expire. To be "
+            "sure that a user has no access, rotate that user's token or API key",
             where=where,
             error=str(error),
         )

@@ -110,7 +110,7 @@ class TokenWriter:
         except Unavailable as error:
             _log.warning(
                 "the token's record under its previous owner could not be removed from storage; the next resync "
-                "removes it",
+                "removes it. No action is needed",
                 key=key,
                 error=str(error),
             )

@@ -627,7 +627,13 @@ class TokenExpiry:
         expired = self._tokens.expired()
         for token in expired:
             if token.id not in self._reported:
-                _log.info("token has expired", id=token.id, username=token.username, expired=token.expires)
+                _log.info(
+                    "API token has expired and is refused from now on. If a client still uses it, give that client a "
+                    "new token",
+                    id=token.id,
+                    username=token.username,
+                    expired=token.expires,
+                )
         self._reported = frozenset(token.id for token in expired)
         if self._cluster.leads():
             over = self._tokens.expired(surely=True)
@@ -658,7 +664,8 @@ class TokenExpiry:
             await self._tokens.settle()
         except AcmeManagerError as error:
             _log.error(
-                "an unconfirmed token change could not be rolled back in storage; the rollback will be retried",
+                "an unconfirmed token change could not be rolled back in storage; the rollback will be retried. Check "
+                "that storage is reachable and unsealed",
                 error=error,
             )
             return error
@@ -668,11 +675,14 @@ class TokenExpiry:
         try:
             if await self._tokens.remove_expired(token.id):
                 self._removed.inc()
-                _log.info("expired token removed", id=token.id, username=token.username)
+                _log.info(
+                    "expired API token removed from storage. No action is needed", id=token.id, username=token.username
+                )
                 self._audit.note_own("token.expire", token.id)
         except AcmeManagerError as error:
             _log.error(
-                "expired token could not be removed from storage; the token is refused, and removal will be retried",
+                "expired token could not be removed from storage; the token is refused, and removal will be retried. "
+                "Check that storage is reachable and unsealed",
                 id=token.id,
                 username=token.username,
                 error=error,

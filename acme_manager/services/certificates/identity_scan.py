@@ -213,7 +213,8 @@ def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[
             )
     except (*UNREADABLE_X509, InvalidRequest) as error:  # edited by hand
         _log.info(
-            "certificate skipped in the scan for unrequested identities because it can't be parsed",
+            "certificate skipped in the scan for unrequested identities because it can't be parsed. Inspect the "
+            "certificate manually",
             key=record.key,
             error=str(error),
         )

@@ -240,7 +240,8 @@ class Jobs:
                 level = logging.DEBUG if job.quiet else logging.WARNING
                 _log.log(
                     level,
-                    "certificate operation failed; the error field has the cause",
+                    "a request to issue, update or delete a certificate failed. Fix the cause given in the error "
+                    "field, then repeat the request",
                     key=job.key,
                     error=str(error),
                     kind=type(error).__name__,

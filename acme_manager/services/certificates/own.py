@@ -53,7 +53,10 @@ class OwnCertificate:
     _wishes: Bell = attrs.field(factory=Bell, init=False)
     _trouble: Told = attrs.field(
         factory=lambda: Told(
-            _log, "the server's own TLS certificate could not be ordered; the order will be retried", logging.ERROR
+            _log,
+            "the server's own TLS certificate could not be ordered; the order will be retried. If this repeats, fix "
+            "the cause given in the error field",
+            logging.ERROR,
         ),
         init=False,
     )
@@ -65,7 +68,14 @@ class OwnCertificate:
 
     async def follow(self) -> None:
         """Load the certificate whenever it has changed. Never returns."""
-        used, told = "", Told(_log, "the server's own TLS certificate could not be loaded; loading will be retried")
+        used, told = (
+            "",
+            Told(
+                _log,
+                "the server's own TLS certificate could not be loaded; loading will be retried. If this repeats, fix "
+                "the cause given in the error field",
+            ),
+        )
         await self.state.loaded.wait()
         with self.state.certificates.watched_by(lambda key: self._news.ring() if key.startswith(_OWN) else None):
             while True:

@@ -78,7 +78,7 @@ class PastedKeys:
             if certificate is not None and not disclosure.is_about(certificate):
                 await self._disclosures.forget(certificate.id)
                 self.base.state.disclosures.withdraw(key)
-                _log.info("the certificate's exposed private key has been replaced", key=key)
+                _log.info("the certificate's exposed private key has been replaced. No action is needed", key=key)
 
     async def _search(self) -> int:
         """Search all versions of all certificates, from where an earlier search ended; nothing if one has finished."""

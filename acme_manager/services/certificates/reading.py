@@ -148,7 +148,9 @@ class ReadableCertificates:
         try:
             return describe_chain(Parts.of(stored).fullchain)
         except ValueError as error:
-            raise StorageUnavailable(f"the stored certificate '{id.key}' can't be read: {error}") from error
+            raise StorageUnavailable(
+                f"the stored certificate '{id.key}' can't be read: {error}. Renew the certificate to replace it"
+            ) from error
 
     async def versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
         """Return the newest ten versions, and all that are still valid, newest first, even of a deleted certificate.

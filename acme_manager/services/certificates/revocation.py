@@ -70,7 +70,8 @@ class Revoker:
         """
         if not stored.cert:
             _log.warning(
-                "revocation skipped because the record in storage contains no certificate",
+                "revocation skipped because the record in storage contains no certificate. If the certificate was "
+                "issued, revoke it directly at the CA",
                 key=stored.certificate.id.key,
             )
             return False
@@ -384,7 +385,8 @@ class Unrevoked:
         path = await self._keep(attrs.evolve(version, facts=facts, reason=reason), with_key=not refused)
         self._put_off(path, refused=refused)
         _log.warning(
-            "certificate not revoked yet and still valid; the revocation will be retried until it expires",
+            "certificate not revoked yet and still valid; the revocation will be retried until it expires. If this "
+            "persists, revoke the certificate directly at the CA",
             path=path,
             error=str(error),
             told="revocation",
@@ -464,7 +466,7 @@ class Unrevoked:
             _log.info(
                 "certificate revoked on retry"
                 if facts.valid
-                else "certificate expired before its revocation succeeded; retries have stopped",
+                else "certificate expired before its revocation succeeded; retries have stopped. No action is needed",
                 path=path,
             )
         return facts.valid
@@ -481,7 +483,12 @@ class Unrevoked:
             self._put_off(path, refused=refused)
             if isinstance(error, IssuerUnavailable):
                 silent.add(version.facts.issuer)
-            _log.info("certificate still not revoked; the revocation will be retried", path=path, error=str(error))
+            _log.info(
+                "certificate still not revoked; the revocation will be retried. If this persists, revoke the "
+                "certificate directly at the CA",
+                path=path,
+                error=str(error),
+            )
             if refused and version.stored.private_key:
                 await self._keep(attrs.evolve(version, facts=replace(version.facts, unrevoked=str(error))))
             return False

@@ -98,7 +98,11 @@ class CertificateStore:
         stored, version = self._parsed(id, await self._storage.get_current(self._key(id)))
         if stored is None:
             self.state.withdraw(id.key)
-            _log.info("certificate is no longer in storage", key=id.key)
+            _log.info(
+                "certificate is no longer in storage, so it is no longer renewed. If the removal was not intended, "
+                "restore the certificate or request it again",
+                key=id.key,
+            )
             raise CertificateNotFound(id.key)
         return stored, version
 
@@ -108,7 +112,10 @@ class CertificateStore:
         try:
             return stored_from_json(secret.value), secret.version
         except ValueError as error:
-            raise StorageUnavailable(f"the storage record of certificate '{id.key}' can't be read: {error}") from error
+            raise StorageUnavailable(
+                f"the storage record of certificate '{id.key}' can't be read: {error}. Restore the previous version "
+                "of the record in storage, or restore a backup"
+            ) from error
 
     async def write(self, stored: StoredCertificate, *, expected: int) -> StoredCertificate:
         """Write a new version and publish its metadata; return what was written. Raises StaleVersion."""
@@ -150,7 +157,7 @@ class CertificateStore:
                 pause = next(pauses)
                 _log.error(
                     "certificate was issued but could not be saved to storage; saving will be retried without a new "
-                    "order",
+                    "order. Check that storage is reachable and unsealed",
                     key=stored.certificate.id.key,
                     error=error,
                     retry_in=pause,

@@ -229,7 +229,7 @@ class Versions:
         except ValueError as error:  # edited by hand
             _log.error(
                 "the list of earlier versions in the certificate's storage record is damaged and was ignored; the "
-                "server may be unable to revoke these versions",
+                "server may be unable to revoke these versions. If necessary, revoke them directly at the CA",
                 key=id.key,
                 error=str(error),
             )

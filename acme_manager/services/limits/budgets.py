@@ -139,7 +139,8 @@ class Budgets:
             buckets = blamed(error.problem, names)
             about = ", ".join(bucket.about for bucket in buckets) or "all orders"
             _log.warning(
-                "rate limited by the CA; affected orders are paused until the limit resets",
+                "rate limited by the CA; affected orders are paused until the limit resets. To issue sooner, use "
+                "another issuer",
                 issuer=issuer,
                 about=about,
                 error=str(error),
@@ -156,7 +157,8 @@ class Budgets:
             self._write(issuer, changes)
         except Unavailable as error:
             _log.info(
-                "the usage of the CA's rate limits was not recorded because this node is no longer the leader",
+                "the usage of the CA's rate limits was not recorded because this node is no longer the leader. No "
+                "action is needed",
                 issuer=issuer,
                 error=str(error),
             )
@@ -180,7 +182,8 @@ class Budgets:
                 least = heapq.nsmallest(len(ledger) - _MOST, ledger, key=lambda key: (_relevance(key), ledger[key]))
                 self._write(issuer, dict.fromkeys(least))
                 _log.info(
-                    "too many rate limit counters for this CA; the least used counters were dropped",
+                    "too many rate limit counters for this CA; the least used counters were dropped. No action is "
+                    "needed",
                     issuer=issuer,
                     forgotten=len(least),
                 )

@@ -168,7 +168,8 @@ class Order:
             self._alone, self._end = True, trio.current_time() + self.longest
             key = self.record.certificate.id.key
             _log.info(
-                "order is taking longer than the request can wait, and continues in the background",
+                "order is taking longer than the request can wait, and continues in the background. No action is "
+                "needed",
                 key=key,
                 issuer=self.issuer,
                 next_look=wait,
@@ -204,7 +205,9 @@ class OrderAtCa:
                     return await self._see_through(found or await issuer.place(order.request, order.until), left.traces)
                 except OrderLost as error:
                     _log.info(
-                        "the CA can't continue the order; placing a new order", issuer=order.issuer, reason=str(error)
+                        "the CA can't continue the order; placing a new order. No action is needed",
+                        issuer=order.issuer,
+                        reason=str(error),
                     )
                 return await self._see_through(await issuer.place(order.request, order.until), left.traces)
             finally:
@@ -213,7 +216,7 @@ class OrderAtCa:
                 if scope.cancelled_caught:
                     _log.warning(
                         "timed out removing the challenge responses of an interrupted order; stale _acme-challenge "
-                        "records may remain in DNS",
+                        "records may remain in DNS. Delete such records manually",
                         issuer=order.issuer,
                     )
 
@@ -309,7 +312,9 @@ class OrderAtCa:
         """
         if not self.order.is_client_lost():
             return
-        told = "the leader changed during an ACME client's order; waiting for the client to reconnect"
+        told = (
+            "the leader changed during an ACME client's order; waiting for the client to reconnect. No action is needed"
+        )
         _log.info(told, issuer=self.order.issuer, order=placed.url)
         await self.order.go_on_alone(_LOOK)
         began = trio.current_time()
@@ -355,7 +360,7 @@ class OrderAtCa:
         except ChallengeFailed as error:
             _log.warning(
                 "the challenge responses of an interrupted order could not be removed; stale _acme-challenge records "
-                "may remain in DNS",
+                "may remain in DNS. Delete such records manually",
                 issuer=self.order.issuer,
                 error=str(error),
             )
@@ -393,7 +398,8 @@ class Patience:
                     raise
                 self._again = error.retry_after
                 _log.info(
-                    "the CA is temporarily unavailable; the order stays open and will be polled again",
+                    "the CA is temporarily unavailable; the order stays open and will be polled again. No action is "
+                    "needed",
                     issuer=self.order.issuer,
                     reason=str(error),
                 )

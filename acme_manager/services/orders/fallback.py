@@ -72,14 +72,19 @@ class Fallback:
             except (AcmeManagerError, trio.TooSlowError) as reason:
                 why = str(reason) or f"the check did not finish within {_PATIENCE:g} s"
                 _log.warning(
-                    "fallback CA skipped because it can't issue this certificate",
+                    "fallback CA skipped because it can't issue this certificate. Fix the cause given in the reason "
+                    "field, or remove this issuer from the 'fallback' setting",
                     key=wanted.id.key,
                     issuer=name,
                     reason=why,
                 )
                 continue
             _log.info(
-                "order failed; trying a fallback CA", key=wanted.id.key, issuer=name, cause=cause.name, error=str(error)
+                "order failed; trying a fallback CA. No action is needed unless the primary CA keeps failing",
+                key=wanted.id.key,
+                issuer=name,
+                cause=cause.name,
+                error=str(error),
             )
             return found
         return None
@@ -150,7 +155,10 @@ class Fallback:
         chosen, method = name == wanted.moved_to, self.base.issuers.solver_for(found).type
         for one, verdict in (await judge_caa(self._lookup, facts, found.identifiers, method)).items():
             if not (chosen if verdict.allowed is None else verdict.allowed):
-                raise IssuanceFailed(f"CAA records may not allow this CA to issue for {one}: {verdict.why}")
+                raise IssuanceFailed(
+                    f"CAA records may not allow this CA to issue for {one}: {verdict.why}. Allow this CA in the CAA "
+                    "records, or use another issuer"
+                )
         return found
 
 

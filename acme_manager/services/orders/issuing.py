@@ -142,7 +142,8 @@ class Issuing:
             notice = shortened_lifetime(stored.certificate)
             if notice:
                 _log.info(
-                    "certificate was issued with a shorter lifetime than requested",
+                    "certificate was issued with a shorter lifetime than requested, because the issuer limits the "
+                    "lifetime. No action is needed",
                     key=wanted.id.key,
                     issuer=order.issuer,
                     notice=notice,
@@ -327,7 +328,8 @@ class Issuing:
                 done = await self.base.context.plugins.run(plugin, HOOK, arguments)
             except PluginFailed as error:
                 raise OrderRefused(
-                    f"the certificate was not ordered because a pre-issuance hook failed: {error}"
+                    f"the certificate was not ordered because a pre-issuance hook failed: {error}. Ask an "
+                    "administrator to fix the hook in common.plugins"
                 ) from error
             if done.returncode:
                 why = (

@@ -52,7 +52,8 @@ class KeyReuse:
             if key := await self._load(current):
                 return key
             _log.warning(
-                "the stored private key is missing, damaged or compromised and can't be reused; generating a new key",
+                "the stored private key is missing, damaged or compromised and can't be reused; generating a new key. "
+                "Update any TLSA records or key pins for this certificate",
                 key=wanted.key,
             )
         key_type = parse_key_type(wanted.key_type or DEFAULT_KEY_TYPE)

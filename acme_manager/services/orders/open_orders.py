@@ -119,7 +119,7 @@ class OpenOrders:
         except ChallengeFailed as error:
             _log.warning(
                 "the challenge responses of an abandoned order could not be removed; stale _acme-challenge records "
-                "may remain in DNS",
+                "may remain in DNS. Delete such records manually",
                 key=record.certificate.id.key,
                 error=str(error),
             )
@@ -133,7 +133,7 @@ class OpenOrders:
             # The record stays, so that this is retried (services/operations/runs.py), by the next leader too.
             _log.error(
                 "the new certificate is stored, but the old certificate is not revoked yet; the revocation will be "
-                "retried",
+                "retried. If this repeats, fix the cause given in the error field",
                 key=record.certificate.id.key,
                 error=error,
             )
@@ -261,7 +261,8 @@ class LeftRecords:
                 pause = next(pauses)
                 self._next[path] = trio.current_time() + pause, pauses
                 _log.info(
-                    "challenge TXT record could not be removed from DNS; removal will be retried",
+                    "challenge TXT record could not be removed from DNS; removal will be retried. No action is needed "
+                    "yet",
                     name=value.get("name"),
                     reason=why,
                     next_in=pause,
@@ -291,7 +292,8 @@ class LeftRecords:
                 return str(error)
         except Exception as error:  # noqa: BLE001 a bug in a provider must not keep the records of others
             _log.exception(
-                "the DNS provider failed unexpectedly while removing a challenge TXT record; removal will be retried",
+                "the DNS provider failed unexpectedly while removing a challenge TXT record; removal will be retried. "
+                "Please report this as a bug",
                 provider=value.get("provider"),
             )
             return type(error).__name__

@@ -163,7 +163,7 @@ class OrderRecords:
         except StorageDenied as error:  # these versions go with the record, once the order is finished
             _log.warning(
                 "storage denied destroying old versions of an order record that contain a pasted private key; they "
-                "are removed when the order finishes",
+                "are removed when the order finishes. Treat the key as exposed and replace it",
                 key=key,
                 error=str(error),
             )
@@ -250,7 +250,7 @@ class Spool:
         except OSError as error:
             _log.warning(
                 "the issued certificate could not be backed up to disk while storage is unavailable; after a restart, "
-                "it must be downloaded from the CA again",
+                "it must be downloaded from the CA again. Check the free space and permissions of the directory",
                 key=id.key,
                 path=str(path),
                 error=str(error),

@@ -135,7 +135,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
             clock.at += timedelta(hours=1)
             said = (await catalogue.overview(EVERYTHING)).wrong[0].condition
             assert said.code is Code.LATE
-            assert "its ACME client has not renewed" in said.sentence
+            assert "the ACME client has not renewed" in said.sentence
             assert await late(house) == [1]
 
 
