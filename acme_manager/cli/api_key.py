@@ -38,16 +38,28 @@ _OFFLINE = ". To rotate the key only in this node's config.yml, without overlap,
 class ApiKeyFlags(NewKeyFlags):
     """The flags of `api-key`."""
 
-    new: bool = flag("new", False, "Create an additional admin API key for PURPOSE instead of rotating a key.")
-    overlap: float = flag(
-        "overlap", 86400.0, "How long the old key stays valid, so that you can update scripts.", low=0
+    new: bool = flag(
+        "new",
+        False,
+        "Create an additional admin API key instead of rotating one. Name its owner after the command: api-key NAME "
+        "-new.",
     )
-    end_old: bool = flag("end-old", False, "Revoke all previously rotated keys now, without creating a key.")
+    overlap: float = flag(
+        "overlap",
+        86400.0,
+        "How long the old API key stays valid after a rotation, so that you can update scripts.",
+        low=0,
+    )
+    end_old: bool = flag(
+        "end-old",
+        False,
+        "Immediately revoke old API keys that are still valid after a rotation. No new key is created.",
+    )
     offline: bool = flag(
         "offline",
         False,
-        "Change only this node's config.yml, for when storage is down. On this node, the old key stops working "
-        "without overlap.",
+        "Rotate the API key only in this node's config.yml. Use this when storage is down. The old key stops working "
+        "on this node within 30 seconds.",
     )
 
 
@@ -101,7 +113,7 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
         end = f"The Cluster page shows who still uses it. To revoke it now: {_PROGRAM} -end-old{places.flags}"
         print(f"The old key stays valid until {until.astimezone():%-d %b %Y, %H:%M}. {end}")
     if others:
-        print(f"You don't need to update {places.config.name} on {others}: the rotation is in shared storage.")
+        print(f"You don't need to update {places.config.name} on {others}: all nodes read the new key from storage.")
     return 0
 
 

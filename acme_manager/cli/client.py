@@ -105,7 +105,10 @@ def _check(flags: ClientFlags, environ: Mapping[str, str]) -> int:
         print(f"warning: {warning}")
     common, own = loaded.config.common, [one for one in loaded.config.certificates if not one.device_key]
     if own and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):
-        print("warning: common: nothing is requested without certificate_deploy or certificate_backup")
+        print(
+            "warning: common: nothing is requested without certificate_deploy or certificate_backup. To order and "
+            "install the listed certificates, set 'certificate_deploy: true' in 'common'"
+        )
     if objections and not lenient:
         print("\n".join(map(str, objections)))
         return INVALID

@@ -76,7 +76,7 @@ def _run(flags: JoinFlags, host: str) -> int:
     there = bool(wanted) and places.set_service_flags(wanted)
     print(f"\nWritten: {', '.join(map(str, [*written, *([places.defaults] if there else [])]))}")
     if config.embedded and not StorageFolder(config.embedded.path).is_new:
-        print("\nThis host has old storage data, which must be moved aside before it can join.")
+        print("\nThis host has storage data from an earlier installation. Moving it aside so the host can join.")
         storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
     if wanted and places.defaults and not there:
         print(f"{places.defaults} was not changed. Add these flags to FLAGS in that file: {shlex.join(wanted)}")

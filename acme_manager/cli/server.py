@@ -151,7 +151,8 @@ def _with_network(flags: Flags, members: Sequence[str]) -> Flags:
             break
         if not second:
             structlog.get_logger(__name__).warning(
-                "waiting for the network: this host has no IP address yet", most=f"{_LONGEST_BOOT} s"
+                "waiting for the network: this host has no IP address yet; startup continues automatically",
+                most=f"{_LONGEST_BOOT} s",
             )
         Systemd().starting("waiting for the network: this host has no address yet")
         time.sleep(1)
@@ -173,7 +174,11 @@ def _environ(flags: Flags, process: Mapping[str, str]) -> dict[str, str]:
         log.debug("environment file not found", path=path)
     except (OSError, dotenv.DotenvInvalid) as error:
         why = unreadable(error) if isinstance(error, OSError) else str(error)
-        log.error("environment file ignored, none of its variables are set", path=path, err=why)
+        log.error(
+            "environment file ignored, none of its variables are set; fix the file and restart the server",
+            path=path,
+            err=why,
+        )
     return dotenv.overlay(process, None)
 
 

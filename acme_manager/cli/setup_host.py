@@ -75,9 +75,12 @@ class SetupFlags:
         "pinned-key", "", "The server's public key pin (sha256//…). Empty: verify the server with the system's CAs."
     )
     client_cert_file: str = flag(
-        CERT_FLAG, "", "Client certificate with its chain (PEM), if the server requires one. The agent keeps using it."
+        CERT_FLAG,
+        "",
+        "PEM file with a TLS client certificate and its chain. Only needed if the ACME Manager server requires "
+        "mutual TLS. The agent also uses this certificate for all later connections.",
     )
-    client_key_file: str = flag(KEY_FLAG, "", "Key of the client certificate (PEM).")
+    client_key_file: str = flag(KEY_FLAG, "", "PEM file with the private key of the TLS client certificate.")
     web_server: str = flag(
         "web-server",
         "",

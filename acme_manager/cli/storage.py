@@ -92,7 +92,7 @@ async def _run(action: str, arguments: list[str], flags: Flags) -> int:
 
 def _not_answering(path: Path) -> Conflict | NotFound:
     if in_use(path):
-        return Conflict(f"the server is running, but its storage in {path} is not: see /ready and the server log")
+        return Conflict(f"the server is running, but its embedded storage in {path} is down: see the server log")
     return NotFound(f"no server is running on the storage in {path}: start the server first")
 
 
@@ -123,7 +123,7 @@ async def _begin_with(node: StorageNode, config: Config, flags: Flags, file: Pat
         noted(config.vault, _restoring(file)),
     ):
         await administration.restore_snapshot(node, file, open_named)
-    print("The snapshot was restored. Start the server here first, then on the other nodes, with empty storage")
+    print("The snapshot was restored. Start the server here first. The other nodes must start with empty storage")
     return 0
 
 
@@ -172,7 +172,10 @@ async def _use_signed(config: Config, _flags: Flags, file: Path) -> int:
         warnings = await use_intermediate(storage, config.vault.certificate_prefix, text, SystemClock().now())
     for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
-    print("Imported. The server loads it within an hour, or on restart. A new CA starts signing within a week")
+    print(
+        f"{file} was imported; no further action is needed. The server loads it within an hour, or on restart. A new "
+        "intermediate CA starts issuing certificates within a week."
+    )
     return 0
 
 

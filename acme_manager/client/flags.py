@@ -38,7 +38,8 @@ class ClientFlags:
     pull_only: bool = flag(
         "client.pull-only",
         False,
-        "Only install certificates that exist on the server. The agent does not create, change or delete any there.",
+        "Only download and install certificates that already exist on the server. The agent never orders, changes or "
+        "deletes certificates on the server.",
     )
     manager_url: str = flag(
         "client.manager-url",
@@ -50,7 +51,9 @@ class ClientFlags:
         "",
         "API token. Other users can see it in the process list, so prefer -client.token-file or ACME_MANAGER_TOKEN.",
     )
-    token_file: str = flag("client.token-file", "", "File with the API token; read on every run.")
+    token_file: str = flag(
+        "client.token-file", "", "File with the API token for the server. The agent rereads the file before each check."
+    )
     tls_ca_file: str = flag(
         "client.tls-ca-file", "", "File with the CA certificates used to verify the server's TLS certificate."
     )
@@ -71,7 +74,7 @@ class ClientFlags:
     check_config_interval: float = flag(
         "client.check-config-interval",
         300.0,
-        "How often to check the configuration, the server and the installed files.",
+        "How often the agent rereads its configuration, asks the server for new certificates, and installs them.",
         low=_SOON,
     )
     cleanup_enabled: bool = flag(
@@ -88,7 +91,8 @@ class ClientFlags:
     max_deletions: str = flag(
         "client.max-deletions",
         "1",
-        "Maximum number of certificates that one run may delete, or 'unlimited'. If more are due, none is deleted.",
+        "Safety limit: how many certificates the agent may delete at once after they were removed from its "
+        "configuration, or 'unlimited'. Above the limit, it deletes none.",
     )
     once: bool = flag(
         "client.once", False, "Request, renew and install certificates once, then exit. Useful with cron."
@@ -106,7 +110,8 @@ class ClientFlags:
     yes: bool = flag(
         "yes",
         False,
-        "Do not ask for confirmation in revoke and delete. In renew, order even if the preflight check fails.",
+        "Skip the confirmation prompt of the revoke and delete commands. With the renew command, order the "
+        "certificate even if the check before the order finds a problem.",
     )
     config_check: bool = flag("config-check", False, "Validate the configuration file, then exit.")
     config_check_lenient: bool = flag(

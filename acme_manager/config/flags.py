@@ -31,7 +31,7 @@ MEMBERLIST_FLAGS = (
     _flag(
         "retransmit-factor",
         4,
-        "retransmissions of a message, multiplied by the logarithm of the number of nodes.",
+        "how often a message is resent. The count is this factor times the logarithm of the number of nodes.",
         low=1,
     ),
     _flag("join", (), "a node to join, as host:port; may be given several times."),
@@ -44,14 +44,16 @@ MEMBERLIST_FLAGS = (
     _flag("left-ingesters-timeout", 300.0, "how long to remember nodes that have left.", low=0),
     _ignored("obsolete-entries-timeout", 30.0),
     _flag("leave-timeout", 20.0, "timeout for announcing a shutdown to other nodes, capped at 2s.", low=0),
-    _flag("gossip-interval", 0.2, "how often to send new messages.", low=_SOON),
+    _flag("gossip-interval", 0.2, "how often to send pending updates to other nodes.", low=_SOON),
     _flag("gossip-nodes", 3, "number of nodes that each round of messages is sent to.", low=1),
     _flag("pullpush-interval", 30.0, "how often to exchange the full state with another node.", low=0),
-    _flag("gossip-to-dead-nodes-time", 30.0, "how long to keep sending to dead nodes.", low=0),
+    _flag(
+        "gossip-to-dead-nodes-time", 30.0, "how long to keep sending updates to a node that appears to be down.", low=0
+    ),
     _flag(
         "dead-node-reclaim-time",
         0.0,
-        "how soon a dead node's name may be reused from another address. 0: immediately.",
+        "how long after a node fails a node at another address may take its name. 0: immediately.",
         low=0,
     ),
     _ignored("message-history-buffer-bytes", 0),
@@ -59,7 +61,9 @@ MEMBERLIST_FLAGS = (
     _ignored("notify-interval", 0.0),
     _flag("advertise-addr", "", "address to advertise to other nodes. Empty: the listen address."),
     _flag("advertise-port", 7946, "port to advertise to other nodes."),
-    _flag("cluster-label", "", "a label shared by all nodes of a cluster."),
+    _flag(
+        "cluster-label", "", "name that must match on all nodes of a cluster; messages with another label are ignored."
+    ),
     _flag(
         "cluster-label-verification-disabled",
         False,
@@ -144,7 +148,8 @@ class Flags:
     agent_packages: str = flag(
         "server.agent-packages",
         "",
-        "Directory with the agent packages served at /install/packages/. Empty: the packages of this release.",
+        "Directory with the agent's .deb and .rpm packages, which hosts download from this server. Empty: the "
+        "packages shipped with the server.",
         common=False,
     )
     http_read_timeout: int = flag(
@@ -174,7 +179,8 @@ class Flags:
     health: bool = flag(
         "health",
         False,
-        "Check whether the server on this host responds, then exit with 0 (healthy) or 1. Use the server's flags.",
+        "Check whether the server on this host responds, then exit with 0 (healthy) or 1. Pass the same -server.* "
+        "flags as the running server.",
     )
     version: bool = flag("version", False, "Print the version, then exit.")
 
@@ -188,7 +194,7 @@ class Flags:
         "check-token-interval", 60.0, "How often to check for expired API tokens.", low=_SOON
     )
     check_issuer_interval: float = flag(
-        "check-issuer-interval", 600.0, "How often to check the issuers' health.", low=_SOON
+        "check-issuer-interval", 600.0, "How often to check that each configured CA (issuer) is reachable.", low=_SOON
     )
 
     ring_instance_id: str = flag(
@@ -219,7 +225,8 @@ class Flags:
     ring_heartbeat_timeout: float = flag(
         "ring.heartbeat-timeout",
         60.0,
-        "A node that is down for three times this long is removed from the voters that elect the leader.",
+        "Controls when a node that is down stops counting towards the quorum for leader election: after three times "
+        "this duration.",
         low=_SOON,
     )
     ring_instance_interface_names: str = flag(
@@ -232,39 +239,47 @@ class Flags:
     ring_force_new_cluster: bool = flag(
         "ring.force-new-cluster",
         False,
-        "Recover from quorum loss: make this node the only voter. Use it for one start, and only if most nodes are "
-        "permanently lost.",
+        "Recover from quorum loss: let this node become leader without the other nodes. Use it for one start, and "
+        "only if most nodes are permanently lost.",
         common=False,
         own=True,
     )
     ring_keep_instance_in_ring_on_shutdown: bool = flag(
         "ring.keep-instance-in-ring-on-shutdown",
         True,
-        "After a shutdown, keep this node in the member list as LEAVING instead of removing it.",
+        "After a shutdown, keep this node in the list of cluster members, marked LEAVING, instead of removing it.",
         common=False,
     )
     ring_memberlist: Mapping[str, FlagValue] = flag_group(PREFIX, MEMBERLIST_FLAGS)
 
-    cleanup: bool = flag("cleanup", False, "Remove old versions of certificates from storage.")
+    cleanup: bool = flag(
+        "cleanup",
+        False,
+        "Periodically revoke and delete the old copies of certificates that remain in storage after each renewal.",
+    )
     cleanup_interval: float = flag(
-        "cleanup.interval", 3600.0, "With -cleanup: how often to check for old certificate versions.", low=_SOON
+        "cleanup.interval",
+        3600.0,
+        "With -cleanup: how often to check storage for certificates that a renewal has replaced.",
+        low=_SOON,
     )
     cleanup_cert_expire_days: int = flag(
         "cleanup.cert-expire-days",
         10,
-        "With -cleanup: remove an old certificate version once it expires within this many days.",
+        "With -cleanup: how many days before its expiry a certificate that a renewal has replaced is revoked and "
+        "deleted from storage. Certificates still in use on a host are kept.",
         low=0,
         high=36500,
     )
     cleanup_cert_revoke_last_version: bool = flag(
         "cleanup.cert-revoke-last-version",
         False,
-        "With -cleanup: also revoke and remove a certificate's newest version if it was not renewed in time.",
+        "With -cleanup: also revoke and delete a current certificate that is about to expire and was not renewed.",
     )
     cleanup_dry_run: bool = flag(
         "cleanup.dry-run",
         False,
-        "Print which certificate versions -cleanup would revoke or remove, and why, then exit.",
+        "Print which old certificates -cleanup would revoke or delete, and why, then exit.",
         common=False,
     )
     audit_keep: float = flag(
@@ -284,7 +299,8 @@ class Flags:
     backup_interval: float = flag(
         "backup.interval",
         0.0,
-        "For backup: how often this backup is scheduled. An alert fires if the next one is late. 0: one-time backup.",
+        "For backup: the interval at which you schedule backups, such as 24h. The server raises an alert if the next "
+        "backup is late. 0: one-time backup.",
         low=0,
         common=False,
     )

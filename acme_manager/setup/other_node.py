@@ -70,7 +70,7 @@ class OtherNode:
     def _ask(self, method: str, path: str) -> bytes:
         response, trouble = self._request(method, path)
         if response is None:
-            raise Unavailable(f"{self.url} can't be reached: {trouble}")
+            raise Unavailable(f"{self.url} can't be reached: {trouble}. Check the address, and that its server runs")
         if response.is_success:
             return response.content
         detail = (object_in(response.content) or {}).get("detail")
@@ -156,7 +156,9 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             path = places.folder / name
             if not path.resolve().is_relative_to(places.folder.resolve()):
                 raise InvalidRequest(
-                    f"the invitation contains {name}, which is outside the configuration directory", "code"
+                    f"the invitation contains {name}, which is outside the configuration directory; "
+                    "run `acme-manager-server invite` again on a running node",
+                    "code",
                 )
             path.parent.mkdir(parents=True, exist_ok=True)
             written.append((path, content))

@@ -84,7 +84,11 @@ def _checked(before: str, after: str, steps: Steps, value: Any) -> str:
     with suppress(yaml.YAMLError):
         if yaml.safe_load(after) == wanted:
             return re.sub("(?<!\r)\n", "\r\n", after) if "\r\n" in before else after
-    raise InvalidRequest("must be written without a YAML anchor or alias", dotted(tuple(steps)))
+    raise InvalidRequest(
+        "can't be updated automatically, so the configuration file was not changed. Rewrite this setting without a "
+        "YAML anchor or alias (&name, *name), then run the command again",
+        dotted(tuple(steps)),
+    )
 
 
 def _replaced(text: str, steps: Steps, value: Any) -> str:
