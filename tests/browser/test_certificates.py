@@ -122,7 +122,7 @@ def test_a_zone_that_fails_is_tested_with_a_real_record_where_its_problem_is_sho
     admin.go("dns")
     admin.clicks()
     page.get_by_role("listitem").filter(has_text=NOWHERE["domain"]).get_by_role("button", name="Test this zone").click()
-    expect(page.get_by_role("heading", level=1)).to_have_text("Test of nowhere.example")
+    expect(page.get_by_role("heading", level=1)).to_have_text("DNS test for nowhere.example")
     expect(page.get_by_role("alert")).to_be_visible()
     expect(page.get_by_label("Lines for config.yml")).to_contain_text("zones:\n    - nowhere.example")
     assert admin.clicks() == 1
