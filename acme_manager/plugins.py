@@ -117,7 +117,12 @@ class PluginRunner:
         Raises PluginFailed if the plugin can't be started, exceeds its `timeout` or writes too much.
         """
         if not plugin.checksum:
-            _log.info("running a plugin without a checksum", plugin=plugin.name, path=str(plugin.path))
+            _log.info(
+                "running a plugin without a checksum. To detect changes to the file, set the plugin's 'checksum' in "
+                "the configuration",
+                plugin=plugin.name,
+                path=str(plugin.path),
+            )
         program = _program(plugin, interpreter)
         at, began, outcome = self._clock.now(), trio.current_time(), "cancelled"
         try:

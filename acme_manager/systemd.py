@@ -75,7 +75,8 @@ class Systemd:
                 channel.sendto(text.encode(), f"\0{name[1:]}" if name.startswith("@") else name)
         except OSError as error:
             _log.warning(
-                "can't send the service status to systemd; systemd may treat the service as not started or hung",
+                "can't send the service status to systemd; systemd may treat the service as not started or hung. "
+                "Check NOTIFY_SOCKET and the unit's sandbox settings",
                 socket=name,
                 err=str(error),
             )

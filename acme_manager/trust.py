@@ -108,7 +108,8 @@ class FollowedTrust(ssl.SSLContext):
 
             log = structlog.get_logger(__name__)
             log.error(
-                "can't read the changed CA bundle; still trusting the previously loaded CA certificates",
+                "can't read the changed CA bundle; still trusting the previously loaded CA certificates. Fix the "
+                "file named in the error field",
                 error=str(error),
             )
             return

@@ -52,10 +52,16 @@ class TxtRecord:
 def record_of(trace: Trace) -> TxtRecord:
     """Read what `TxtRecord.trace` wrote. Raises DnsFailed if it is not the trace of a dns-01 challenge."""
     if missing := [name for name in ("provider", "name", "value") if name not in trace]:
-        raise DnsFailed(f"can't clean up a DNS challenge: its stored cleanup record has no '{missing[0]}'")
+        raise DnsFailed(
+            f"can't clean up a DNS challenge: its stored cleanup record has no '{missing[0]}'. If an old "
+            "_acme-challenge TXT record remains in DNS, delete it manually"
+        )
     record = TxtRecord(**{field.name: trace.get(field.name, "") for field in attrs.fields(TxtRecord)})
     if trace.get("type", CHALLENGE_TYPE) != CHALLENGE_TYPE or not (record.provider and record.name and record.value):
-        raise DnsFailed("can't clean up a DNS challenge: the stored cleanup record is not for a dns-01 challenge")
+        raise DnsFailed(
+            "can't clean up a DNS challenge: the stored cleanup record is not for a dns-01 challenge. If an old "
+            "_acme-challenge TXT record remains in DNS, delete it manually"
+        )
     return record
 
 

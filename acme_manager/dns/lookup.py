@@ -390,7 +390,9 @@ class Lookup:
                 servers = servers or others  # if neither can be reached, the error names the first
         except DnsFailed as error:
             _log.warning(
-                "can't resolve the address of a name server; skipping this name server", host=host, error=str(error)
+                "can't resolve the address of a name server; skipping this name server. Check the zone's NS records",
+                host=host,
+                error=str(error),
             )
         return servers
 

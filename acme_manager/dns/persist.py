@@ -126,6 +126,7 @@ class PersistSolver(msgspec.Struct, frozen=True):
         """Raise DnsFailed if another kind of solver left something behind."""
         if traces:
             raise DnsFailed(
-                f"can't clean up an earlier challenge: it was created with another method, before {PERSIST_TYPE} was "
-                "configured"
+                "the response to an earlier challenge was not removed, because the certificate's challenge type has "
+                f"since changed to {PERSIST_TYPE}. If an old _acme-challenge TXT record remains in DNS, delete it "
+                "manually"
             )

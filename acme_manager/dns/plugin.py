@@ -420,7 +420,8 @@ class Descriptions:
             self._known[plugin.name] = plugin, read_description(await self._runner.describe(plugin))
         except PluginFailed as error:
             _log.warning(
-                "can't read the plugin's description; using default settings for the plugin",
+                "can't read the plugin's description; using default settings for the plugin. Check that the plugin "
+                "runs with the argument 'describe'",
                 plugin=plugin.name,
                 error=str(error),
             )

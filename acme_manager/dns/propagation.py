@@ -129,7 +129,8 @@ class Propagation:
         unsure = {f"{at} {one.words}": None for (_, at), one in answers.items() if not (one.complete or one.denies)}
         if unsure:
             _log.warning(
-                "some name servers did not confirm the TXT record; asking the CA to validate anyway",
+                "some name servers did not confirm the TXT record; asking the CA to validate anyway. No action is "
+                "needed unless the validation fails",
                 servers=list(unsure),
             )
         ttls = dict[str, int]()

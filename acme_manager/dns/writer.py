@@ -129,7 +129,11 @@ class RecordWriter:
                 failures.append(error)
             except Exception as error:  # noqa: BLE001 a bug in a provider must not hide the result of the validation
                 left[record] = type(error).__name__
-                _log.exception("DNS provider failed unexpectedly while removing a TXT record", provider=record.provider)
+                _log.exception(
+                    "DNS provider failed unexpectedly while removing a TXT record. If the record remains in DNS, "
+                    "delete it manually",
+                    provider=record.provider,
+                )
 
         try:
             await together(one, records, at_once=AT_ONCE)

@@ -32,7 +32,8 @@ class Memcached(Store):
             return cls(tuple(map(parse_server, place.get("servers", "").split(","))))
         except ValueError as error:
             raise ChallengeFailed(
-                f"can't clean up an http-01 response in memcached: the stored cleanup record is invalid: {error}"
+                f"can't clean up an http-01 response in memcached: the stored cleanup record is invalid ({error}). "
+                "The leftover expires automatically"
             ) from None
 
     @override

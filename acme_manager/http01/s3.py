@@ -55,7 +55,8 @@ class S3(Store):
             known = {name: place[name] for name in _PLACE}
         except KeyError as error:
             raise ChallengeFailed(
-                f"can't clean up an http-01 response in S3: the stored cleanup record has no {error}"
+                f"can't clean up an http-01 response in S3: the stored cleanup record has no {error}. The leftover "
+                "object is harmless"
             ) from None
         style, bundle = place.get("path_style") == "true", place.get("ca_bundle", "")
         config = S3Config(**known, path_style=style, ca_bundle=Path(bundle) if bundle else None)

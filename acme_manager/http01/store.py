@@ -44,7 +44,8 @@ def missing(failures: Sequence[str], places: int) -> None:
         raise ChallengeFailed("; ".join(failures))
     for failure in failures:
         _log.warning(
-            "can't update the http-01 response on one of the configured servers; continuing with the others",
+            "can't update the http-01 response on one of the configured servers; continuing with the others. Check "
+            "the server named in the reason field",
             reason=failure,
         )
 
@@ -124,8 +125,9 @@ class StoreSolver(Solver):
         name = trace.get("store", "")
         if trace.get("type") != HTTP01 or name not in self.openers or "token" not in trace:
             raise ChallengeFailed(
-                "can't clean up a challenge: the stored cleanup record is not for an http-01 store "
-                f"({trace.get('type', 'no type')})"
+                "can't clean up the response to an earlier challenge, because its type "
+                f"({trace.get('type', 'no type')}) differs from the configured http-01. If an old _acme-challenge TXT "
+                "record remains in DNS, delete it manually"
             )
         return self.openers[name](trace)
 

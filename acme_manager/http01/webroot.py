@@ -35,7 +35,10 @@ class Webroot(Store):
         """Return the store that `place` describes. Raises ChallengeFailed."""
         roots = tuple(map(Path, place.get("roots", "").split("\n")))
         if not all(root.is_absolute() for root in roots):
-            raise ChallengeFailed("can't clean up an http-01 response: the stored webroot path is not absolute")
+            raise ChallengeFailed(
+                "can't clean up an http-01 response: the stored webroot path is not absolute. The leftover file is "
+                "harmless"
+            )
         return cls(roots)
 
     @override

@@ -357,7 +357,8 @@ class AccountStore:
             self._files.save(record)
         except (OSError, ValueError) as error:
             _log.warning(
-                "can't copy the ACME account to its local directory; the account in storage is still used",
+                "can't copy the ACME account to its local directory; the account in storage is still used. Check the "
+                "directory's permissions and free disk space",
                 folder=str(self._files.folder),
                 error=str(error),
             )
@@ -413,7 +414,8 @@ class AccountFiles:
             return None
         if found is None:
             _log.warning(
-                "account.json can't be read; looking up the ACME account at the CA by its key", folder=str(self.folder)
+                "account.json can't be read; looking up the ACME account at the CA by its key. No action is needed",
+                folder=str(self.folder),
             )
         return found
 
@@ -424,7 +426,7 @@ class AccountFiles:
                 file.rename(file.with_name(f"{file.stem}.{name}{file.suffix}"))
         _log.warning(
             "the ACME account in the local directory differs from the account in storage; using storage, and renamed "
-            "the local files",
+            "the local files. No action is needed",
             folder=str(self.folder),
             renamed=f"*.{name}.*",
         )

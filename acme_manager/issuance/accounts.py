@@ -208,7 +208,7 @@ class Accounts:
             return kept
         if unknown:
             _log.warning(
-                "the CA no longer knows the ACME account; registering it again",
+                "the CA no longer knows the ACME account; registering it again. No action is needed",
                 issuer=self._config.name,
                 account=lost.url,
             )

@@ -150,7 +150,7 @@ class PkiSigner:
         if tolerated:
             _log.warning(
                 "the CA issued a certificate that clients may reject; it was accepted because it replaces an "
-                "existing certificate",
+                "existing certificate. Fix the cause shown in the reason field, then renew the certificate",
                 issuer=name,
                 reason=tolerated[0],
             )

@@ -136,7 +136,8 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             return certificate_id(request.replaces)
         except ValueError as error:
             _log.warning(
-                "the previous certificate can't be read; ordering without marking the order as an ARI replacement",
+                "the previous certificate can't be read; ordering without marking the order as an ARI replacement. "
+                "No action is needed",
                 issuer=self.config.name,
                 error=str(error),
             )
@@ -294,7 +295,12 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                         _validate(chain, request)
                         return IssuedChain(chain, url)
                 except (ValueError, AcmeManagerError) as error:
-                    _log.info("alternate chain not available", issuer=name, url=url, reason=str(error))
+                    _log.info(
+                        "alternate chain not available; trying the CA's other chains. No action is needed",
+                        issuer=name,
+                        url=url,
+                        reason=str(error),
+                    )
         _log.error(
             "the CA does not offer the preferred chain; using the default chain. Correct or remove the issuer's "
             "preferred_chain",
@@ -379,7 +385,8 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                     return answer
         except (IssuanceFailed, IssuerUnavailable, UnreadableResponse) as error:
             _log.info(
-                "can't check whether the CA received an unanswered order; the order may be placed twice",
+                "can't check whether the CA received an unanswered order; the order may be placed twice. No action "
+                "is needed",
                 issuer=self.client.issuer,
                 reason=str(error),
             )

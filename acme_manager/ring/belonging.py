@@ -132,7 +132,8 @@ class Search:
                 await trio.sleep(_MOMENT)
         if scope.cancelled_caught:
             _log.warning(
-                "no other node has sent the cluster state in time; starting without it",
+                "no other node has sent the cluster state in time; starting without it. If other nodes are running, "
+                "check that the gossip port is open for TCP and UDP",
                 seconds=patience,
                 address=self._node.address[0],
             )

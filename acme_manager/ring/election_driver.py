@@ -235,7 +235,8 @@ class ElectionDriver:
         claims, self._claims = self._claims, fence.claimant == self._node.name
         if self._claims and not claims:
             _log.warning(
-                "the cluster has no quorum and no leader; this node takes over unless a leader responds",
+                "the cluster has no quorum and no leader; this node takes over unless a leader responds. Start the "
+                "nodes that are down, or restore the network between the nodes",
                 waits=self._countdown(trio.current_time()),
             )
 
@@ -262,7 +263,8 @@ class ElectionDriver:
                 self.trouble = str(error)
                 if not isinstance(error, WrongStorage):  # which has been logged already
                     _log.warning(
-                        "can't read the leader lock (fence record); no leader can be elected until storage is readable",
+                        "can't read the leader lock (fence record); no leader can be elected until storage is "
+                        "readable. Check that storage is running and unsealed",
                         error=self.trouble,
                     )
             now = trio.current_time()

@@ -145,7 +145,8 @@ class Resolver:
                     nursery.start_soon(look, seed)
         if scope.cancelled_caught:
             _log.warning(
-                "resolving the addresses of the nodes to join timed out; continuing with the addresses found so far",
+                "resolving the addresses of the nodes to join timed out; continuing with the addresses found so far. "
+                "Check -ring.join-members and DNS",
                 seconds=_PATIENCE,
             )
         return [address for address in found if ipaddress.ip_address(address[0]).version == self._version]

@@ -450,7 +450,8 @@ class Replica:
         except (OSError, BadPacket, trio.TooSlowError) as error:
             self.tally.syncs_failed += 1
             _log.info(
-                "cluster state synchronization with another node failed; it will be retried",
+                "cluster state synchronization with another node failed; it will be retried. No action is needed "
+                "unless this recurs",
                 peer=peer.name,
                 error=str(error) or "timed out",
             )

@@ -200,7 +200,9 @@ class StorageWatch:
             raise cut_off  # there may be a leader that this node does not know
         mark = self.mark
         _log.warning(
-            "storage accepted by an administrator", storage=self._records.place, instead_of=mark.place if mark else ""
+            "an administrator made this node's storage the cluster's storage; no action is needed",
+            storage=self._records.place,
+            instead_of=mark.place if mark else "",
         )
         self._become(self.view.moved(mark))
         await self._look()
@@ -262,7 +264,11 @@ class StorageWatch:
 
     async def run(self) -> None:
         """Look at storage now and then, and as the leader keep the identity record up to date, forever."""
-        told = Told(_log, "can't verify that this node uses the cluster's storage; retrying")
+        told = Told(
+            _log,
+            "can't verify that this node uses the cluster's storage; retrying. If this persists, check that storage "
+            "is available",
+        )
         with self._node.replica.watch(_MARK_KEY, self._mark_changed):
             await self._node.ready.wait()
             mark = self.mark
@@ -302,7 +308,12 @@ class StorageWatch:
         if await self._in_time(lambda: self._records.write_identity(wanted, self.view.version)) is not Written.OK:
             return False
         if self.view.identity != wanted:
-            _log.info("storage identified", id=wanted.id, format=wanted.format, storage=self._records.place)
+            _log.info(
+                "storage identified: saved the cluster's ID and format version",
+                id=wanted.id,
+                format=wanted.format,
+                storage=self._records.place,
+            )
         self._become(self.view.identified(wanted))
         self._greeted = nodes
         self._changes.note(made)
@@ -344,7 +355,8 @@ class StorageWatch:
                 found = await self._compare()
             if found.behind and not self.view.behind:
                 _log.warning(
-                    "storage went back to an older state, probably through a snapshot restore",
+                    "storage went back to an older state, probably through a snapshot restore. Check the alerts on "
+                    "the Overview page for affected certificates",
                     storage=self._records.place,
                 )
             self._become(found)
@@ -391,7 +403,8 @@ class StorageWatch:
         text = self.view.why_not(mark, self._reads)
         if text and text != str(self.trouble):
             _log.error(
-                "this node can't become leader or write to storage until its storage problem is fixed",
+                "this node can't become leader or write to storage until its storage problem is fixed. See the error "
+                "field for the cause and the fix",
                 error=text,
                 storage=self._records.place,
                 storage_of_cluster=mark.place if mark else "",

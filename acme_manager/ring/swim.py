@@ -149,7 +149,11 @@ class Swim:
         key = f"{refused.name} {refused.reason}"
         if not self._said.get(key):
             self._said.put(key, True)
-            _log.warning("ignoring a gossip announcement about a node", member=refused.name, reason=refused.reason)
+            _log.warning(
+                "ignoring a gossip announcement about a node. If this recurs, fix the cause shown in the reason field",
+                member=refused.name,
+                reason=refused.reason,
+            )
 
     # --- TCP exchanges
 

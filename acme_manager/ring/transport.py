@@ -68,7 +68,9 @@ class Reception:
         except Exception as error:  # noqa: BLE001 whatever a peer causes must end with its connection
             self._traffic.streams_failed += 1
             _log.info(
-                "gossip connection from another node failed", peer=peer[0], error=str(error) or type(error).__name__
+                "gossip connection from another node failed. No action is needed unless this recurs",
+                peer=peer[0],
+                error=str(error) or type(error).__name__,
             )
         finally:
             self._open -= 1

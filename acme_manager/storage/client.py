@@ -367,7 +367,9 @@ class Quota:
     def _refused(self, refusal: ErrorResponse, config: VaultConfig) -> None:
         if not self.is_short:
             _log.warning(
-                "requests to storage are delayed, because a Vault rate limit quota is exceeded", reason=str(refusal)
+                "requests to storage are delayed, because a Vault rate limit quota is exceeded. If this recurs, "
+                "raise the quota in Vault",
+                reason=str(refusal),
             )
         now = trio.current_time()
         self._refusal = refusal.status, refusal.errors, refusal.body, refusal.retry_after

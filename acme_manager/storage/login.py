@@ -111,7 +111,8 @@ class Login:
                 wait = max(refusal.until - now if refusal else self._config.pauses.after(failures), _SHORTEST)
                 again = round(wait, 3)
                 _log.warning(
-                    "can't log in to storage or renew the login; retrying",
+                    "can't log in to storage or renew the login; retrying. If this persists, check that storage is "
+                    "reachable and that the credentials are correct",
                     url=self._config.url,
                     reason=error,
                     retry_in=again,
@@ -193,7 +194,10 @@ class Login:
         try:
             await self._transport.run(Token(self._transport.adapter_for(token)).revoke_self, abandon=True)
         except (NoResponse, ErrorResponse) as error:
-            _log.info("can't revoke an unused storage token; it stays valid until it expires", reason=str(error))
+            _log.info(
+                "can't revoke an unused storage token; it stays valid until it expires. No action is needed",
+                reason=str(error),
+            )
 
     async def _log_in(self, instead_of: str | None) -> str:
         """Get a token, unless another task has just got one or failed to."""
@@ -456,7 +460,7 @@ class KeptRefusal(msgspec.Struct, frozen=True, kw_only=True):
         except OSError as error:
             _log.warning(
                 "can't save a rejected Vault login to disk; after a restart, the same credentials are tried again "
-                "immediately",
+                "immediately. Check the file's permissions and free disk space",
                 file=str(file),
                 error=str(error),
             )

@@ -53,7 +53,8 @@ class Records(Generic[T]):
             return msgspec.convert(found.value, read) if isinstance(read, type) else read(found.value), found.version
         except ValueError as error:  # written by another version, or edited by hand
             _log.error(
-                "skipping a record in storage that can't be read; it was edited manually or written by another version",
+                "skipping a record in storage that can't be read; it was edited manually or written by another "
+                "version. Restore the record from a backup, or delete it",
                 key=path,
                 error=str(error),
             )

@@ -101,5 +101,5 @@ async def test_one_without_a_checksum_is_warned_of_at_each_run(stage: Stage) -> 
     with capture_logs() as logs:
         for _ in range(2):
             await stage.runner.run(unverified, "present", [])
-    warned = [line["plugin"] for line in logs if line["event"] == "running a plugin without a checksum"]
+    warned = [line["plugin"] for line in logs if "plugin without a checksum" in line["event"]]
     assert warned == ["p", "p"]

@@ -249,4 +249,6 @@ class Watchers:
         try:
             changed(key, value)
         except Exception:  # noqa: BLE001 see above
-            _log.exception("internal error while processing a change of the cluster state", key=key)
+            _log.exception(
+                "internal error while processing a change of the cluster state. Please report this as a bug", key=key
+            )

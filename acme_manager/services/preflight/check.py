@@ -103,7 +103,7 @@ class ChallengesAhead:
         if why and self._told.get(key) != why:
             _log.warning(
                 "the next domain validation of this certificate will fail; the last order only succeeded because the "
-                "CA reused an earlier validation",
+                "CA reused an earlier validation. Fix the cause shown in the reason field before the next renewal",
                 key=key,
                 reason=why,
             )
@@ -276,7 +276,7 @@ async def _bounded(node: str, look: Look) -> Sequence[Finding]:
     except AcmeManagerError as error:
         return [Finding(check=check, ok=None, detail=str(error))]
     except Exception:  # noqa: BLE001 a bug in one check must not hide what the others find
-        _log.exception("preflight check failed unexpectedly", check=check)
+        _log.exception("preflight check failed unexpectedly. Please report this as a bug", check=check)
         return [
             Finding(
                 check=check,

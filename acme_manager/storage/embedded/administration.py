@@ -108,7 +108,12 @@ class _Care:
             try:
                 found = await (self._go_by(state) if state else self._ask_around())
             except (NoResponse, ErrorResponse) as error:
-                _log.warning("storage cluster maintenance failed; retrying", error=str(error), told="storage")
+                _log.warning(
+                    "storage cluster maintenance failed; retrying. If this persists, run 'acme-manager-server "
+                    "storage status'",
+                    error=str(error),
+                    told="storage",
+                )
                 continue
             except OSError as error:  # too many files are open, or the disk is full: OpenBao goes on
                 self._say(f"storage cluster maintenance fails on this node: {said(error)}")
@@ -136,7 +141,7 @@ class _Care:
                 if len(servers) > 1 and await became_active_at_another_time(self.bao.keeper):
                     _log.warning(
                         "the clock was corrected, so other nodes reject this node's storage certificate; handing "
-                        "storage leadership to another node"
+                        "storage leadership to another node. No action is needed"
                     )
                     await self._hand_over("clock")
                 if self._old_secret:
@@ -193,7 +198,8 @@ class _Care:
         found = standing(own, self.node.raft_address, state.servers.values())
         if found is RaftStanding.MOVED:
             _log.warning(
-                "the address of this node has changed; rejoining the storage cluster with the new address",
+                "the address of this node has changed; rejoining the storage cluster with the new address. No action "
+                "is needed",
                 before=state.servers[own].address,
             )
             await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": own})
@@ -236,7 +242,12 @@ class _Care:
             return
         before = self.node.findings.get(CLUSTER)
         if trouble and trouble != before:
-            _log.warning("the storage cluster is degraded", reason=trouble, told="storage")
+            _log.warning(
+                "the storage cluster is degraded. Run 'acme-manager-server storage status' to see which nodes are "
+                "affected",
+                reason=trouble,
+                told="storage",
+            )
         elif before and not trouble:
             _log.info("the storage cluster is healthy again")
         self.node.findings[CLUSTER] = trouble or None
@@ -398,7 +409,10 @@ async def keep_snapshots(node: StorageNode, bao: RunningBao, metrics: EmbeddedMe
             why = why_not_written(error, plan.folder, optional=True) if isinstance(error, OSError) else error
             node.findings[part] = f"no snapshot could be saved in {plan.folder}: {why}"
             _log.warning(
-                "scheduled storage snapshot failed; retrying", folder=str(plan.folder), error=str(error), told="storage"
+                "scheduled storage snapshot failed; retrying. Check that snapshot_path is writable and has free space",
+                folder=str(plan.folder),
+                error=str(error),
+                told="storage",
             )
             if isinstance(error, OSError) and error.errno in DISK_FULL:
                 plan.make_room(now)

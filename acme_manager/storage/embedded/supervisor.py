@@ -116,7 +116,10 @@ class Supervisor:
                     pauses = iter(_PAUSES)
                 pause = next(pauses)
                 _log.warning(
-                    "embedded storage (OpenBao) exited and will be restarted", error=said(error), retry_in=pause
+                    "embedded storage (OpenBao) exited and will be restarted. If this recurs, fix the cause shown in "
+                    "the error field",
+                    error=said(error),
+                    retry_in=pause,
                 )
                 self._metrics.restarts.labels(self._path).inc()
                 if pause > _PAUSES.first:
@@ -166,7 +169,8 @@ class Supervisor:
         else:
             kept = str(folder.set_aside(known))
             _log.warning(
-                "this node was removed from the storage cluster; moved its old data aside, and joining again",
+                "this node was removed from the storage cluster; moved its old data aside, and joining again. No "
+                "action is needed",
                 old_data=kept,
             )
 
@@ -181,7 +185,10 @@ class Supervisor:
         except OSError:
             if self._node.folder.is_new:
                 raise
-            _log.warning("can't update the marker file of embedded storage; the next start tries again", exc_info=True)
+            _log.warning(
+                "can't update the marker file of embedded storage; the next start tries again. Check free disk space",
+                exc_info=True,
+            )
         if not self.usable.is_set():
             _log.info("embedded storage is ready", version=health.version, path=self._path)
         self.usable.set()
@@ -206,7 +213,10 @@ class Supervisor:
                 self._node.findings[PROGRAM] = f"can't monitor OpenBao: {lacking}" if lacking else None
             await trio.sleep(_LOOK)
         _log.error(
-            "embedded storage (OpenBao) does not respond; killing and restarting it", seconds=SILENCE, told="storage"
+            "embedded storage (OpenBao) does not respond; killing and restarting it. If this recurs, check this "
+            "host's memory and disk",
+            seconds=SILENCE,
+            told="storage",
         )
         await bao.program.kill()  # `StorageNode.running` goes on from here
 
@@ -227,7 +237,8 @@ class Supervisor:
                     f"writes to the disk of {self._path} hang: check the disk. Another node leads the storage meanwhile"
                 )
                 _log.error(
-                    "writes to the storage disk hang; handing storage leadership to another node",
+                    "writes to the storage disk hang; handing storage leadership to another node. Check this node's "
+                    "disk",
                     path=self._path,
                     told="storage",
                 )
@@ -270,7 +281,10 @@ async def open_embedded(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIte
         with trio.move_on_after(_PATIENCE):
             await supervisor.usable.wait()
         if not supervisor.usable.is_set():
-            _log.warning("embedded storage is not ready yet; the server starts and keeps waiting for it")
+            _log.warning(
+                "embedded storage is not ready yet; the server starts and keeps waiting for it. If this persists, "
+                "run 'acme-manager-server storage status'"
+            )
         yield supervisor
 
 
@@ -291,7 +305,12 @@ async def obtain(node: StorageNode) -> None:
         except EmbeddedStorageUnusable:
             raise
         except EmbeddedStorageFailed as error:  # its OpenBao has ended
-            _log.error("can't join or create the storage cluster; retrying", error=str(error), told="storage")
+            _log.error(
+                "can't join or create the storage cluster; retrying. If this persists, fix the cause shown in the "
+                "error field",
+                error=str(error),
+                told="storage",
+            )
             await trio.sleep(_NEXT_TRY)
         else:
             node.findings[CLUSTER] = None
@@ -311,7 +330,8 @@ async def may_go_on(node: StorageNode, completed: DataMarker) -> bool:
     if ahead:
         kept = str(node.folder.set_aside(completed))
         _log.warning(
-            "the storage cluster was recovered without this node; moved this node's old data aside, and joining again",
+            "the storage cluster was recovered without this node; moved this node's old data aside, and joining "
+            "again. No action is needed",
             seen_at=ahead,
             old_data=kept,
         )
@@ -361,7 +381,9 @@ async def _join(node: StorageNode, bao: RunningBao) -> bool:
             node.findings[CLUSTER], since = reason, now
         if now > since + (_REMINDER if told == reason else _AT_FIRST):
             _log.warning(
-                "this node is still waiting to join or create the storage cluster", reason=reason, told="storage"
+                "this node is still waiting to join or create the storage cluster. See the reason field for what to do",
+                reason=reason,
+                told="storage",
             )
             since, told = now, reason
         await trio.sleep(_NEXT_TRY)

@@ -346,7 +346,7 @@ async def test_a_cache_that_remembers_that_the_record_was_missing_does_not_end_t
             async with dns01.presented(traces):
                 assert await shown(bind_server, traces)
     (told,) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
-    assert ("possibly from its cache" if resolvers_only else "a cache answers in its place") in told[0]
+    assert ("possibly from its cache" if resolvers_only else "a DNS cache answers in its place") in told[0]
 
 
 async def test_two_orders_for_one_record_do_not_take_it_from_each_other(server: DnsServer) -> None:

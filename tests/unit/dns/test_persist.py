@@ -105,7 +105,7 @@ async def test_nothing_is_written_and_nothing_of_others_is_taken_for_removed() -
     solver = PersistSolver(lambda: MemoryLookup({}), At())
     async with solver.presented(()):
         await solver.remove(())
-    with pytest.raises(DnsFailed, match="with another method"):
+    with pytest.raises(DnsFailed, match="challenge type has since changed"):
         await solver.remove([{"type": "dns-01"}])
 
 

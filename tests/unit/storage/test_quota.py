@@ -69,7 +69,8 @@ async def test_requests_share_a_quota_without_wasting_it_and_those_of_the_ring_g
     assert elapsed() < 25
     assert vault.refused < 60 + 3 * 25  # all at first, then a few in each second
     assert [one["event"] for one in events if one["log_level"] == "warning"] == [
-        "requests to storage are delayed, because a Vault rate limit quota is exceeded"
+        "requests to storage are delayed, because a Vault rate limit quota is exceeded. "
+        "If this recurs, raise the quota in Vault"
     ]
 
 
