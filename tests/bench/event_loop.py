@@ -92,6 +92,9 @@ class Store(MemoryStorage):
     async def health(self) -> None:
         """It always works."""
 
+    def denial(self) -> None:
+        """Access is never denied."""
+
     async def look_at_rights(self) -> dict[str, None]:
         """It has all."""
         return {}

@@ -227,7 +227,9 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
             await site.bao.api("POST", record, {"data": {"owner": "alice"}})
             versions = {"issuer": "pebble", "domain": "www.example.test", "versions": "true"}
             (await api.get("/api/v1/certificate/metadata", params=versions)).raise_for_status()
-            unread = "skipping a record in storage that can't be read"
+            unread = (
+                "skipping a record in storage that can't be read; it was edited manually or written by another version"
+            )
             said = await says(entry_of("log").about("node", unread))
             assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in said
             assert f"\n{unread}\n" in said
@@ -238,7 +240,8 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
 
         with case("a value that the server takes, and that does not do what it says"):
             operator.edit(lambda config: config["issuer"]["web"].update(description="\u201cfor tests\u201d"))
-            async with operator.told("log", "node", "has a value that -config-check rejects"):
+            message = "configuration is in use, but has a value that -config-check rejects"
+            async with operator.told("log", "node", message):
                 operator.edit(lambda config: config["issuer"]["web"].pop("description"))
 
         with case("a setting of an agent without effect"):
