@@ -228,7 +228,8 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
             versions = {"issuer": "pebble", "domain": "www.example.test", "versions": "true"}
             (await api.get("/api/v1/certificate/metadata", params=versions)).raise_for_status()
             unread = (
-                "skipping a record in storage that can't be read; it was edited manually or written by another version"
+                "skipping a record in storage that can't be read; it was edited manually or written by another "
+                "version. Restore the record from a backup, or delete it"
             )
             said = await says(entry_of("log").about("node", unread))
             assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in said
