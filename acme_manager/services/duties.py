@@ -41,14 +41,21 @@ Figures = Mapping[str, int]
 # Worker names are metric labels, so they stay the same. These workers have a clearer name in pages and alerts.
 _WORKER_TITLES = {
     "audit upkeep": "audit log maintenance",
+    "challenges ahead": "preflight checks before renewals",
     "cut-off revocations": "interrupted revocations",
     "house CA": "private CA",
     "left TXT records": "TXT record cleanup",
     "limits": "rate limits",
     "map upkeep": "cluster state maintenance",
+    "news of certificates": "discovery notifications",
     "operations": "bulk operations",
+    "pasted keys": "search for exposed private keys",
+    "revocation lists": "CRL check",
+    "shared names": "check for names with several owners",
     "sightings": "discovery",
     "storage picture": "index snapshot",
+    "strangers": "check for nodes of other clusters",
+    "tokens of hosts": "host token cleanup",
 }
 
 

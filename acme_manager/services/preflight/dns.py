@@ -18,6 +18,7 @@ from acme_manager.dns.preflight import look_at_grants, look_at_records
 from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.caa import Asker, CaaRecord, CaaSet, CaaVerdict, evaluate
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.request import Finding, merged
 from acme_manager.errors import DnsFailed, InvalidRequest, Rejected
@@ -232,7 +233,7 @@ async def look_at_challenge(
         return [Finding(check="challenge", ok=True, detail="this CA requires no domain validation")]
     found = complaints("challenge", issuers.solver_for, wanted)
     if not found:
-        detail = f"{method} with '{split_method(chosen)[1] or responder or chosen}'"
+        detail = f"{method} with '{split_method(chosen)[1] or display_name(responder) or chosen}'"
         found = [Finding(check="challenge", ok=True, detail=detail)]
     if len(identifiers) > _MOST_NAMES:
         found.append(Finding(check="challenge", ok=None, detail=f"only the first {_MOST_NAMES} names are checked"))

@@ -41,8 +41,8 @@ def test_a_state_is_told_by_shape_and_word_and_in_the_sentence() -> None:
         "e": ("square", "missing"),
     }
     assert describe(nodes) == (
-        "A cluster of 5 nodes; a is the leader; 1 of 4 voters are up and 3 are needed; b is suspect; c is dead; d is left;"
-        " e is missing; d is not a voter."
+        "A cluster of 5 nodes; a is the leader; 1 of 4 voters are up and 3 are needed; b is suspect; c is dead;"
+        " d is left; e is missing; d is not a voter."
     )
 
 
