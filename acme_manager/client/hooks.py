@@ -142,7 +142,12 @@ class CommandHooks:
         problem = await run_command(command, changed, self.environ)
         self.tools.metrics.command(command.program, succeeded=not problem)
         if problem:
-            _log.error("command failed", command=command.program, err=problem, told="undone")
+            _log.error(
+                "pre_cmd_run or post_cmd_run command failed: fix the cause shown in the err field",
+                command=command.program,
+                err=problem,
+                told="undone",
+            )
         return [problem] if problem else []
 
 
@@ -174,11 +179,20 @@ async def go_back(identity: str, tools: Tools) -> Parts | None:
         previous = await trio.to_thread.run_sync(files.previous)
         differs = previous and fingerprint(previous) != fingerprint(present.certificate)
         if differs and (why := await why_unfit(previous, entry, tools)):
-            _log.warning(f"not rolled back, because the previous version {why}", certificate=identity)
+            _log.warning(
+                "post_cmd_run failed, but the certificate was not rolled back, because the previous version "
+                f"{why}. The new certificate stays installed: check the command's output in this log",
+                certificate=identity,
+            )
             return None
         return present if await trio.to_thread.run_sync(roll_back, files.paths) else None
     except InstallRefused as error:
-        _log.error("rollback failed", certificate=identity, err=str(error))
+        _log.error(
+            "rollback to the previous certificate failed after post_cmd_run failed: fix the cause shown in "
+            "the err field, and check the services that use the certificate",
+            certificate=identity,
+            err=str(error),
+        )
         return None
 
 
@@ -188,7 +202,7 @@ async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
         await trio.to_thread.run_sync(partial(tools.files(identity).install, newer, tools.clock.now(), bundle=False))
     except InstallRefused as error:
         _log.error(
-            "the newer version could not be reinstalled after a rollback, the next run fetches it again",
+            "the new certificate could not be reinstalled after a rollback; the next run downloads it again",
             certificate=identity,
             err=str(error),
         )
@@ -201,7 +215,12 @@ async def give_up(identity: str, newer: Parts, tools: Tools) -> None:
     present = fingerprint((await trio.to_thread.run_sync(tools.files(identity).installed)).certificate)
     if present == given_up:  # only other files had changed
         return
-    _log.warning("rolled back to the previous version", certificate=identity)
+    _log.warning(
+        "rolled back to the previous version of the certificate, because post_cmd_run failed with the "
+        "new certificate. Check the command's output in this log; the agent retries the new certificate "
+        "later",
+        certificate=identity,
+    )
     tools.metrics.rollbacks.inc()
     times = {"issued_at": 0, "installed_at": tools.now, "given_up_at": tools.now}
     await tools.state_file.amend(identity, fingerprint=present, given_up=given_up, files=(), **times)

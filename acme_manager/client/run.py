@@ -244,7 +244,9 @@ class Runner:
             if self.flags.pull_only and not isinstance(server, Unknown):
                 for why in dict.fromkeys(clashes(config.common, sorted(server)).values()):
                     _log.warning(
-                        "two certificates have the same file name, so only one of them gets this file", reason=why
+                        "two certificates have the same file name, so only one of them gets this file: rename one of "
+                        "the certificates shown in the reason field",
+                        reason=why,
                     )
             situation = Situation(
                 config=config,

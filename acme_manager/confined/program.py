@@ -51,7 +51,10 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
         try:
             account = pwd.getpwnam(self.user) if self.user else None
         except KeyError:
-            raise ProgramRefused(f"{self.path} can't be run as user '{self.user}': there is no such user") from None
+            raise ProgramRefused(
+                f"{self.path} can't be run as user '{self.user}': there is no such user; create the user, or "
+                "configure an existing one"
+            ) from None
         return account if account and account.pw_uid != os.geteuid() else None
 
 
@@ -140,7 +143,9 @@ def _see_that_it_starts(path: Path, head: bytes) -> None:
         with Path("/proc/self/exe").open("rb") as own:
             ours = own.read(20)[_MACHINE]
         if head[_MACHINE] not in {ours, _ALSO_RUNS.get(ours)}:
-            raise ProgramRefused(f"{path} is built for a different CPU architecture")
+            raise ProgramRefused(
+                f"{path} is built for a different CPU architecture; install a build for this machine (see uname -m)"
+            )
         return
     line = head[:_HEAD].partition(b"\n")[0]
     if not line.startswith(b"#!"):

@@ -233,14 +233,19 @@ class PluginSessions:
         session.listener.listen(1)
         self._nursery.start_soon(partial(session.see_through, start))
         slow = DnsFailed(
-            f"the DNS plugin did not create the TXT record {key[0]} within {within:g} s", cause="unavailable"
+            f"the DNS plugin did not create the TXT record {key[0]} within {within:g} s; check that the "
+            "plugin can reach the DNS provider",
+            cause="unavailable",
         )
         with ending_after(within, slow):
             await session.written()
         if session.connection is None:
             session.let_go()
             del self._sessions[key]
-            raise session.error or DnsFailed(f"the DNS plugin exited without keeping the TXT record {key[0]} in place")
+            raise session.error or DnsFailed(
+                f"the DNS plugin exited without keeping the TXT record {key[0]} in place; fix the plugin so that "
+                "it keeps running until the validation has ended"
+            )
 
     async def remove(self, key: tuple[str, str], within: float) -> bool:
         """Let a session remove its record, and wait until it has. Returns False if none has it. Raises DnsFailed."""
@@ -256,7 +261,9 @@ class PluginSessions:
             session.scope.cancel(reason="it had its time")
         if not ended:
             raise DnsFailed(
-                f"the DNS plugin did not remove the TXT record {key[0]} within {within:g} s", cause="unavailable"
+                f"the DNS plugin did not remove the TXT record {key[0]} within {within:g} s; if the record "
+                "remains in DNS, delete it manually",
+                cause="unavailable",
             )
         if session.error:
             raise session.error

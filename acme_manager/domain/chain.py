@@ -183,7 +183,9 @@ def pkcs12_of(stored: StoredCertificate, password: str, *, old: bool = False) ->
     try:
         return pkcs12(Parts.of(stored), _title(stored.certificate), password, old=old)
     except ValueError as error:
-        raise InvalidRequest(f"the stored certificate can't be read: {error}") from error
+        raise InvalidRequest(
+            f"the stored certificate can't be read: {error}. Renew the certificate, then download it again"
+        ) from error
 
 
 def file_name(certificate: Certificate, extension: str) -> str:

@@ -173,7 +173,7 @@ def with_lists(bundle: str, lists: str) -> str:
             found = [it for it in found if it[0] != crl.issuer or (it[1] != key and it[1] and key)]  # or it has none
             found.append((crl.issuer, key, one))
     except ValueError as error:
-        raise InvalidRequest(f"a CRL in the file can't be read: {error}") from error
+        raise InvalidRequest(f"a CRL in the file can't be read: {error}. Export the CRL again in PEM format") from error
     return "".join(one for _, _, one in found) + REVOKED.sub("", bundle)
 
 

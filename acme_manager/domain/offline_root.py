@@ -35,7 +35,9 @@ def check_signed(bundle: str, signed: str, now: datetime) -> Sequence[str]:
         known_roots = [x509.load_pem_x509_certificate(pem.encode()) for pem in authorities(bundle)]
         errors = [error for certificate in certificates for error in _certificate_errors(certificate, now)]
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
-        raise InvalidRequest(f"the file can't be read: {error}") from error
+        raise InvalidRequest(
+            f"the file can't be read: {error}. Check that its certificates and CRLs are complete and in PEM format"
+        ) from error
     errors += [error for crl in crls for error in _crl_errors(crl, now)]
     warnings = [warning for crl in crls for warning in _crl_warnings(crl, now)]
     for root in filter(_is_self_issued, certificates):

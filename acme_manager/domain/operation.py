@@ -345,7 +345,11 @@ def issued_at(
 def check_selector(selector: Selector) -> None:
     """Raise InvalidRequest for a selector that is empty or too large, has an empty text, or has `all` with others."""
     if selector.empty:
-        raise InvalidRequest("nothing is selected: specify a selection, or 'all' to select everything", "all")
+        raise InvalidRequest(
+            "nothing is selected: select certificates, for example by issuer, owner or name, or specify "
+            "'all' for all certificates",
+            "all",
+        )
     if selector.all and selector != Selector(all=True):
         raise InvalidRequest("'all' selects everything: remove either 'all' or the other selectors", "all")
     lists = {name: value for name, value in attrs.asdict(selector, recurse=False).items() if isinstance(value, tuple)}

@@ -134,5 +134,8 @@ class StoreSolver(Solver):
 
 def _check(token: str) -> str:
     if not _TOKEN.fullmatch(token):
-        raise ChallengeFailed("the CA's token contains characters that RFC 8555 section 8.1 does not allow")
+        raise ChallengeFailed(
+            "the CA's token contains characters that RFC 8555 section 8.1 does not allow, so the http-01 "
+            "challenge can't be answered; report this to the CA's operator"
+        )
     return token

@@ -348,7 +348,10 @@ class Accounts:
 
     def _location(self, answer: CaResponse) -> str:
         if not answer.location:
-            raise IssuerUnavailable(f"issuer '{self._config.name}': the CA did not return the account's URL")
+            raise IssuerUnavailable(
+                f"issuer '{self._config.name}': the CA did not return the account's URL (Location header); if "
+                "this persists, contact the CA's operator"
+            )
         return answer.location
 
     async def _save(self, account: Account, answer: CaResponse) -> Account:

@@ -237,7 +237,10 @@ class AcmeClient:
                 if nonce is None and self.rules.apply_to(answer.status):
                     return answer
                 if nonce is None:
-                    raise IssuerUnavailable(f"issuer '{self.issuer}': the CA returned no nonce (HTTP {answer.status})")
+                    raise IssuerUnavailable(
+                        f"issuer '{self.issuer}': the CA returned no nonce (HTTP {answer.status}); if this persists, "
+                        "check the CA's status, and that no proxy removes the Replay-Nonce header"
+                    )
             body = account.key.sign(url, content, nonce=nonce, kid=account.url)
             answer = await self.transport.send("POST", url, body, accept=accept, payload=payload)
             nonce = answer.headers.get("replay-nonce")

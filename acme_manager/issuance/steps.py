@@ -368,7 +368,10 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             raise
         url = answer.location if answer is not found else str(answer.url)
         if not url:
-            raise IssuerUnavailable(f"issuer '{self.client.issuer}': new order: the CA did not return the order's URL")
+            raise IssuerUnavailable(
+                f"issuer '{self.client.issuer}': new order: the CA did not return the order's URL (Location "
+                "header); if this persists, contact the CA's operator"
+            )
         return self._order(answer, url)
 
     async def _find_lost(self, wanted: Mapping[str, Any]) -> CaResponse | None:

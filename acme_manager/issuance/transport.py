@@ -287,7 +287,10 @@ def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> http
             " (http:// is only for a CA on this machine)"
         )
     if parsed.userinfo:
-        raise IssuanceFailed(f"issuer '{issuer}': URLs that contain a user name are not allowed")
+        raise IssuanceFailed(
+            f"issuer '{issuer}': URLs that contain a user name are not allowed; check ca_dir_url and the "
+            "URLs in the CA's ACME directory"
+        )
     return parsed
 
 

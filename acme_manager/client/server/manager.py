@@ -348,7 +348,10 @@ class Manager:
         try:
             return read(document)
         except (ValueError, LookupError, AttributeError, TypeError) as error:
-            raise ManagerUnavailable(f"the answer of {self._urls[0]} can't be read: {error!r}") from error
+            raise ManagerUnavailable(
+                f"the answer of {self._urls[0]} can't be read: {error!r}. Check that this URL is the API of an "
+                "ACME Manager server"
+            ) from error
 
     def _pause(self, attempt: int, asked_for: float | None) -> float:
         """Return how long to wait before the next attempt: what the server asks for, but not longer than we want."""

@@ -74,7 +74,8 @@ class Reporter:
         except ManagerRefused as error:
             if error.status != httpx.codes.NOT_FOUND:  # the server does not support reports
                 _log.warning(
-                    "the server rejected this host's status report, so the Hosts page may be out of date",
+                    "the server rejected this host's status report, so the Hosts page of the web UI may be out of "
+                    "date. Certificates are installed as usual; fix the cause shown in the err field",
                     err=str(error),
                     told="silent",
                 )
