@@ -207,8 +207,8 @@ class Extended:
             with suppress(CertificateNotFound, Outdated):
                 await self.services.removal.delete(old.id, revoke=False, versions=(old.version,))
                 _log.info(
-                    "certificate record removed because its ACME client has replaced it with another certificate. No "
-                    "action is needed",
+                    "certificate deleted from this server (not revoked), because its ACME client has replaced it with "
+                    "another certificate. No action is needed",
                     key=old.key,
                     now=new.key,
                 )

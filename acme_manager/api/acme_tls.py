@@ -105,7 +105,7 @@ async def show_certificate(hello: ClientHello, stream: Replayed, certificates: C
         finally:
             await trio.aclose_forcefully(stream)
     _log.info(
-        "tls-alpn-01 validation request from a CA handled",
+        "tls-alpn-01 validation request received; the outcome is 'shown' if the challenge certificate was presented",
         server_name=asked,
         outcome="timed out" if scope.cancelled_caught else outcome,
     )

@@ -112,6 +112,7 @@ async def get_approval(id: str) -> Response:
 async def request_approval() -> Response:
     """Request approval for names that another team protects.
 
+    A team can protect DNS names, so that others need the team's approval to get certificates for them.
     Requires the scope `create`. No certificate is issued: request the certificate after the approval. The response
     lists the pending approval requests, and is empty if no approval is needed.
     """

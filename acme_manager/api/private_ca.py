@@ -175,7 +175,9 @@ async def _read_restore_params() -> RestoreRevocationsParams:
     except ValueError as error:
         raise InvalidRequest(f"the body must be a JSON object with 'serials' or 'crl': {error}") from error
     if len(params.serials) > SERIALS or sum(map(len, params.serials)) > BODY:
-        raise InvalidRequest(f"'serials' has more than {SERIALS} elements or 1 MiB. Send the CRL instead", "serials")
+        raise InvalidRequest(
+            f"'serials' has more than {SERIALS} elements or 1 MiB. Send the CRL instead, in the field 'crl'", "serials"
+        )
     refuse_private_keys(params.serials, "serials")
     if params.crl and not _ONE_CRL.fullmatch(params.crl):
         refuse_private_keys(params.crl[:BODY], "crl")

@@ -67,7 +67,9 @@ def problem_response(error: BaseException, request: ApiRequest) -> Response:
     error = leaves(error)[0]
     kind = kind_of(error)
     if kind is KINDS[Exception]:
-        _log.error("request failed unexpectedly", request_id=request.request_id, exc_info=error)
+        _log.error(
+            "request failed unexpectedly; please report this as a bug", request_id=request.request_id, exc_info=error
+        )
     detail = without_credentials(_detail(error, kind, request), request, services().tokens)
     # A caller who isn't authenticated may have sent anything, so none of it is logged.
     request.failure = kind.title if isinstance(error, errors.NotAuthenticated) else detail

@@ -100,7 +100,10 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
         except OSError as error:
             if not everywhere:
                 raise
-            print(f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway.")
+            print(
+                f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway, "
+                "because the nodes read the new key from storage."
+            )
     others = ", ".join(other_members(config.common.ring_members))
     if not everywhere:
         instead = " instead of the old one" if old else ""
@@ -123,7 +126,9 @@ def _name(key: ApiKey) -> str:
 
 def _require_new(purpose: str, known: Sequence[ApiKey]) -> None:
     if purpose.casefold() in {_name(one).casefold() for one in known}:
-        raise Conflict(f"{purpose} already has an API key: omit -new to rotate it, or name a different purpose")
+        raise Conflict(
+            f"{purpose} already has an API key: omit -new to rotate it, or choose another name for the new key"
+        )
 
 
 def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
@@ -135,7 +140,10 @@ def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
         return found[0]
     names = ", ".join(quote(_name(one)) for one in known)
     if len(exact) > 1:
-        raise Conflict(f"common.api_keys has {len(exact)} keys for '{purpose}': give each a different purpose first")
+        raise Conflict(
+            f"common.api_keys has {len(exact)} keys for '{purpose}': give each a different purpose "
+            "(the key's 'purpose' field in config.yml), then run the command again"
+        )
     if found:
         raise Conflict(f"several API keys match. Name the key to rotate after 'api-key', one of: {names}")
     raise NotFound(f"there is no API key for '{purpose}', only for {names}; to create one, add -new")
@@ -161,7 +169,7 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
                 return False
             if identity_from_json(identity).format < formats.REPLACED_API_KEYS:
                 raise Conflict(
-                    f"cluster-wide key rotation requires this release on every node; upgrade them first{remedy}"
+                    f"cluster-wide key rotation requires this release on every node; upgrade all nodes first{remedy}"
                 )
             async with noted(config.vault, HostCommand(*command)):
                 await ReplacedKeys(storage, prefix).change(change)

@@ -80,8 +80,8 @@ async def restore(config: Config, flags: Flags, file: Path) -> None:
                 await decrypt(opened, identities, BackupReader(restoring.write).take)
                 await restoring.end()
     print(
-        f"{end.secrets} secrets restored, as of {start.made}. Start the server on this host first. Then add other "
-        "nodes with `acme-manager-server invite`; do not copy this node's data to them."
+        f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). Start the server on this host "
+        "first. Then add other nodes with `acme-manager-server invite`; do not copy this node's data to them."
     )
 
 

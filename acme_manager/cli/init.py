@@ -317,7 +317,11 @@ def start_service(places: Places, ask: Dialogue, answer: str = "") -> bool:
 def _with_tls(text: str, config: Config) -> str:
     """Return a configuration with a key for TLS. Raises ConfigInvalid if other nodes have one: all need the same."""
     if any(map(has_tls, other_members(config.common.ring_members))):
-        raise wrong_setting("tls", "other nodes already use TLS. Copy their 'tls' section and -server.tls-* flags here")
+        raise wrong_setting(
+            "tls",
+            "other nodes already use TLS. Instead of running init -tls, copy the 'tls' section of config.yml and "
+            "any -server.tls-* flags from one of those nodes to this node",
+        )
     print("Plain HTTP keeps working. The Overview page lists the clients that used it in the last 24 hours.")
     return with_value(with_value(text, ("tls", "secret"), _new_secret()), ("tls", "allow_plain_http"), True)
 

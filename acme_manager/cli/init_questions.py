@@ -234,7 +234,10 @@ class Questions:
         found = {name: value for name, value in choice.found_in(given).items() if name not in variables}
         found |= self._complete(choice, {**variables, **found})
         if choice.others() and not choice.found_in({**variables, **found}):
-            print(f"{choice.name} has no credentials yet. Set those you need in .env: {', '.join(choice.others())}")
+            print(
+                f"{choice.name} has no credentials yet. In .env, set the variables that your authentication method "
+                f"needs: {', '.join(choice.others())}"
+            )
         return {"dns_challenge": choice.name}, web | found
 
     def more_variables(self, provider: str, present: Mapping[str, str]) -> dict[str, str]:

@@ -53,7 +53,10 @@ async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
     sums = ", ".join(f"{number} to {action}" for action, number in totals.totals.items())
     print(f"{sums}. Nothing has been changed.")
     if totals.totals[CleanupAction.REVOKE]:
-        print("This is an estimate: a running server skips certificates that are already revoked or still in use.")
+        print(
+            "The number to revoke is an upper limit: the real cleanup skips certificates that are already revoked or "
+            "still in use."
+        )
 
 
 async def roll_over(config: Config, flags: Flags, name: str) -> None:
@@ -67,7 +70,10 @@ async def roll_over(config: Config, flags: Flags, name: str) -> None:
     if name not in (known := [one.name for one in config.issuers.values() if one.type == ACME]):
         raise wrong_flag("-account.rollover", f"must be an ACME issuer, not '{name}'{did_you_mean(name, known)}")
     registry, command = CollectorRegistry(), HostCommand(f"-account.rollover={name}", "issuer.roll_over", name)
-    slow = IssuerUnavailable(f"account key rotation at issuer '{name}' timed out after {_LIMIT:g} s; run it again")
+    slow = IssuerUnavailable(
+        f"account key rotation at issuer '{name}' timed out after {_LIMIT:g} s; run the command again to complete "
+        "the rotation"
+    )
     with ending_after(_LIMIT, slow):
         async with (
             open_storage(config, flags, registry) as storage,

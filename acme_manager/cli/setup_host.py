@@ -190,7 +190,10 @@ def _require_able(server: WebServer, check: str) -> None:
     with suppress(CommandFailed):  # without ss, nobody can tell
         there = run(["ss", "-ltnp", f"sport = :{port}"]) if host in _EVERYWHERE else ""
         if "LISTEN" in there and not any(f'"{one}"' in there for one in server.names):
-            raise Conflict(f"{name} can't serve TLS: another process uses port {port}. Find it with `ss -ltnp`")
+            raise Conflict(
+                f"{name} can't serve TLS: another process uses port {port}. Find it with `ss -ltnp`, stop it, and "
+                "run the install command again"
+            )
 
 
 def _facts(plan: Plan, name: str, places: AgentPlaces) -> SetUpFacts:

@@ -109,7 +109,10 @@ async def _restore(node: StorageNode, keeper: Keeper, file: Path) -> None:
                 break
             await trio.sleep(0.5)
         if (await keeper.health()).cluster_id != before:
-            print("The snapshot is from another cluster: stop the server on all nodes, then start them again")
+            print(
+                "The snapshot is from another cluster, so a full restart is required: stop the server on all nodes, "
+                "and only then start it again on each node"
+            )
 
 
 def _restoring(file: Path) -> HostCommand:
@@ -123,7 +126,10 @@ async def _begin_with(node: StorageNode, config: Config, flags: Flags, file: Pat
         noted(config.vault, _restoring(file)),
     ):
         await administration.restore_snapshot(node, file, open_named)
-    print("The snapshot was restored. Start the server here first. The other nodes must start with empty storage")
+    print(
+        "The snapshot was restored. Start the server on this host first. Then start the other nodes, which must have "
+        "empty storage directories"
+    )
     return 0
 
 

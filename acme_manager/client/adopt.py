@@ -238,7 +238,8 @@ def adopt(
             there = taken.get(identity)
             if there and there.fingerprint != fingerprint(found.certificate + found.chain * wanted.bundle):
                 raise InstallRefused(
-                    "the server already has a different certificate with this name, which the agent uses"
+                    "the server already has a different certificate with this name, which the agent uses instead. To "
+                    "import this certificate as well, give it a different 'name' in the agent's configuration"
                 )
             if issuers and not there and wanted.issuer not in issuers:
                 raise InstallRefused(

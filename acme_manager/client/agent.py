@@ -67,9 +67,13 @@ async def run_once(runner: Runner) -> int:
     """Make one run and return its exit code. Raises ConfigInvalid."""
     outcome = await runner.run(cleanup=runner.flags.cleanup_enabled)
     for problem in outcome.problems:
-        _log.error("run incomplete", err=problem, told="undone")
+        _log.error("agent run incomplete; fix the problem in the err field", err=problem, told="undone")
     for unseen in outcome.unseen:
-        _log.warning("delivery to a destination is not verified", what=unseen, told="unseen")
+        _log.warning(
+            "delivery to a destination is not verified; check that the destination uses the new certificate",
+            what=unseen,
+            told="unseen",
+        )
     return outcome.code
 
 
@@ -138,12 +142,17 @@ class Agent:
         except Exception as error:  # noqa: BLE001 the next run may succeed, and certificates must be looked after
             foreseen = isinstance(error, AcmeManagerError | OSError)
             what = str(error) if foreseen else f"{type(error).__name__}: {error}"
-            _log.error("run failed", err=what, told="undone", **({} if foreseen else {"exc_info": error}))
+            _log.error(
+                "agent run failed and will be retried; if this repeats, fix the cause in the err field",
+                err=what,
+                told="undone",
+                **({} if foreseen else {"exc_info": error}),
+            )
             with isolated(OptionalTask.REPORTING, self.runner.metrics, REPORT_TIMEOUT_SECONDS):
                 await self.runner.report_failure(what)
             return RunResult(problems=[str(error)], code=INVALID)
         for problem in outcome.problems:
-            _log.error("run incomplete", err=problem, told="undone")
+            _log.error("agent run incomplete; fix the problem in the err field", err=problem, told="undone")
         return outcome
 
     async def obey(self, signals: AsyncIterator[int]) -> None:
@@ -154,7 +163,10 @@ class Agent:
                     _collect_orphans()
                 continue
             if number in {signal.SIGUSR1, signal.SIGHUP}:
-                _log.info("run requested by signal", signal=signal.Signals(number).name)
+                _log.info(
+                    "signal received; the agent rereads its configuration and checks its certificates",
+                    signal=signal.Signals(number).name,
+                )
                 self.systemd.reloading()
                 self._known = await file_digest(Path(self.runner.flags.config_path))
                 self.wake(forced=True)  # each run reads the configuration
@@ -184,7 +196,7 @@ class Agent:
                 continue
             last, seen = seen, await file_digest(path)
             if seen and seen != self._known and seen == last:  # while it differs each time, it is being written
-                _log.info("configuration changed", path=str(path))
+                _log.info("configuration file changed; the agent reloads it now", path=str(path))
                 self.wake(forced=True)
                 self._known = seen
 

@@ -92,12 +92,22 @@ class StepRunner:
         try:
             await self._with_key_retry(step)
         except OrderUnderWay as error:
-            _log.info("certificate is not ready yet, a later run fetches it", **what, reason=str(error))
+            _log.info(
+                "certificate is still being issued; a later agent run fetches it. No action is needed",
+                **what,
+                reason=str(error),
+            )
             self.tools.metrics.steps.labels(step.action, "under way").inc()
             return StepResult(step=step, under_way=True)
         except Exception as error:  # noqa: BLE001 an unexpected error must not stop the other steps
             trace = {} if isinstance(error, AcmeManagerError | OSError | ValueError) else {"exc_info": error}
-            _log.error("step failed", **what, err=str(error), **trace, told="undone")
+            _log.error(
+                "certificate operation failed; a later run retries. If this repeats, fix the cause in the err field",
+                **what,
+                err=str(error),
+                **trace,
+                told="undone",
+            )
             self.tools.metrics.steps.labels(step.action, "failed").inc()
             problem = f"{step.action} {step.identity}: {error}{step.spared and '; '}{step.spared}"
             if isinstance(error, OrderFailed):
@@ -108,7 +118,7 @@ class StepRunner:
             return StepResult(step=step, problem=problem)
         self.failed.pop(step.identity, None)
         if step.action is not StepKind.KEEP:
-            _log.info("step done", **what, reason=step.reason)
+            _log.info("certificate operation completed", **what, reason=step.reason)
             self.tools.metrics.steps.labels(step.action, "success").inc()
         return StepResult(step=step)
 
@@ -124,7 +134,12 @@ class StepRunner:
                 )
                 refusal.args = (f"{refusal}; {advice}",)
                 raise
-            _log.info("key refused, generating a new key", certificate=step.identity, reason=str(refusal))
+            _log.info(
+                "the certificate's private key was rejected, so the order is repeated with a new key. No action is "
+                "needed",
+                certificate=step.identity,
+                reason=str(refusal),
+            )
             refused_csr = refusal.csr
         else:
             return
@@ -192,7 +207,12 @@ class StepRunner:
         revoke = revoke and not await can_revoke_later(step.identity, self.tools)
         stored = await self.tools.manager.update(await self._params(wanted, key) | ({"revoke": True} if revoke else {}))
         if step.spared:
-            _log.warning("old certificate replaced, but not revoked", certificate=step.identity, reason=step.spared)
+            _log.warning(
+                "old certificate replaced, but not revoked, because it may still be in use; it stays valid until it "
+                "expires, unless you revoke it",
+                certificate=step.identity,
+                reason=step.spared,
+            )
         await self._arrived(step, stored, key)
 
     async def _change(self, step: PlannedStep) -> None:
@@ -332,7 +352,11 @@ class StepRunner:
         told = self.arrived[step.identity] = stored.certificate
         self.tools.metrics.listed.differ[step.identity] = differs = told.fingerprint != fingerprint(stored.cert)
         if differs:
-            _log.warning("certificate content does not match the server's metadata", certificate=step.identity)
+            _log.warning(
+                "the certificate from the server does not have the fingerprint that the server lists for it; the "
+                "agent uses it anyway. If this repeats, renew the certificate on the server",
+                certificate=step.identity,
+            )
         on_device = step.wanted is not None and step.wanted.device_key  # client/destinations brings it there
         saved = on_device or await self._back_up(step, stored, key)
         if on_device or not self._deploys:

@@ -85,7 +85,12 @@ class CrlSelector:
                 self._droppable[signer] = await self.manager.droppable_serials(self.issuer, dropped)
                 if dropped <= self._droppable[signer]:
                     return False
-            _log.info("reporting revocations that the server's CRL lacks", issuer=self.issuer, count=len(dropped))
+            _log.info(
+                "the server's CRL omits revoked certificates that this host's CRL lists; sending this host's CRL so "
+                "that the server revokes them again. No action is needed",
+                issuer=self.issuer,
+                count=len(dropped),
+            )
             self._droppable[signer] = await self.manager.restore_revocations(self.issuer, self.installed[signer].pem)
         except (ManagerUnavailable, ManagerRefused) as error:
             if isinstance(error, ManagerRefused) and error.status in _ROUTE_MISSING:

@@ -563,13 +563,18 @@ class Rounds:
             try:
                 found = await round_()
             except Exception as error:  # noqa: BLE001 the next round may succeed
-                _log.error("deliveries failed", err=f"{type(error).__name__}: {error}", exc_info=error)
+                _log.error(
+                    "certificate deliveries to destinations failed with an unexpected error; the next run retries. If "
+                    "this repeats, please report it as a bug",
+                    err=f"{type(error).__name__}: {error}",
+                    exc_info=error,
+                )
                 found = Round((f"deliveries failed: {error}",))
         try:
             tell.send_nowait(found)
         except trio.BrokenResourceError:  # the run has ended before
             for problem in found.problems:
-                _log.error("run incomplete", err=problem, told="refused")
+                _log.error("agent run incomplete; fix the problem in the err field", err=problem, told="refused")
 
 
 class Wishes:

@@ -282,7 +282,12 @@ class Verifier:
             error = await run_command(Command(text=command, timeout=common.post_cmd_timeout), identities, os.environ)
             if error:
                 self._reloads -= {(command, installed.leaves[identity]) for identity in identities}  # for a retry
-                _log.warning("reload failed, the service still serves an old certificate", err=error, told="old_served")
+                _log.warning(
+                    "service reload failed, so the service still serves an old certificate; fix the cause in the err "
+                    "field, then reload the service",
+                    err=error,
+                    told="old_served",
+                )
             else:
                 _log.info(
                     "service reloaded, because it still served an old certificate",

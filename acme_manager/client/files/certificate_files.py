@@ -160,7 +160,8 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             asked.ids()
         except LookupError as error:
             _log.warning(
-                "the configured owner or group does not exist, so the files keep their current owner and group",
+                "the configured owner or group does not exist, so the files keep their current owner and group; "
+                "create the user or group, or correct the certificate's 'owner' and 'group' settings",
                 certificate=self.identity,
                 err=str(error),
             )
