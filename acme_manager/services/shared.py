@@ -406,7 +406,10 @@ class Entries(Generic[T]):
         except _UNREADABLE as error:
             if key not in self.unreadable:
                 _log.warning(
-                    "ignoring a cluster state entry that can't be decoded", key=self._prefix + key, error=str(error)
+                    "ignoring a cluster state entry that can't be decoded. Check that all nodes run the same "
+                    "release; if they do, please report this as a bug",
+                    key=self._prefix + key,
+                    error=str(error),
                 )
                 self.unreadable.add(key)
             return None

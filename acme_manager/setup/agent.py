@@ -239,8 +239,9 @@ class KeptSetUp(msgspec.Struct, frozen=True, kw_only=True):
             old = without(text_of(self._copy(_BEFORE, path)), self._text(_AFTER, path) or "", now)
             if old is None and any(one in now for one in self.facts.uses):
                 raise Conflict(
-                    f"the lines that setup changed in {path} were edited since. Revert them manually (see "
-                    f"`diff '{self._copy(_BEFORE, path)}' '{path}'`), then run this command again"
+                    f"setup can't undo its changes to {path}, because those lines were edited afterwards. "
+                    f"Revert them manually (see `diff '{self._copy(_BEFORE, path)}' '{path}'`), "
+                    "then run this command again"
                 )
             if old not in {None, now}:
                 found.append(Edit(path=path, before=now, after=old or ""))

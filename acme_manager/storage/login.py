@@ -288,7 +288,7 @@ class Login:
         except (NoResponse, ErrorResponse) as error:
             if may_pass(error):
                 raise in_our_words(error, Need("update", "auth/token/renew-self")) from error
-            _log.info("the storage token can't be renewed; logging in again", reason=str(error))
+            _log.info("the storage token can't be renewed; logging in again. No action is needed", reason=str(error))
             lease = 0.0
         if lease < self._lease:
             await self._log_in(token)

@@ -88,7 +88,10 @@ async def subscribe(viewer: Viewer, form: Form) -> Response:
     """Set the address that receives the team's notifications."""
     viewer.require_manager(viewer.owner)
     if not viewer.leads:
-        raise Denied("only members of a team use this form: as an administrator, edit the team")
+        raise Denied(
+            "this form is for team members: as an administrator, change the contact address by editing the team "
+            "on the Teams page"
+        )
     await change_team(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
     return go_to("teams", said="contact-changed")
 

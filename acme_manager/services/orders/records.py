@@ -162,8 +162,8 @@ class OrderRecords:
             await self._storage.destroy(key, range(1, (await self._storage.get(key)).version))
         except StorageDenied as error:  # these versions go with the record, once the order is finished
             _log.warning(
-                "storage denied destroying old versions of an order record that contain a pasted private key; they "
-                "are removed when the order finishes. Treat the key as exposed and replace it",
+                "a private key was pasted into a certificate request, and storage denied deleting the saved "
+                "copies; they are removed when the order finishes. Treat the key as exposed and replace it",
                 key=key,
                 error=str(error),
             )

@@ -298,7 +298,8 @@ class PrivateCas:
         for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
             if await self._depends_on(record, published, root):
                 raise Conflict(
-                    f"hosts would refuse certificates that are in use under {root.name}, such as '{record.key}'. "
+                    f"certificates in use, such as '{record.key}', still chain to {root.name}. "
+                    "Hosts would refuse them if that root were retired. "
                     "Renew these certificates once the new root has started signing. If the root's key has leaked, "
                     "set 'force' and renew afterwards"
                 )
@@ -320,8 +321,8 @@ def _require_other_default(ca: EngineCa, published: Published, root: Authority) 
     for default in (authority for authority in published.authorities if authority.is_default):
         if _trusted_roots_of(default.certificate, published.authorities) == {root.certificate}:
             raise Conflict(
-                f"the default issuer of the PKI engine '{ca.path}' signs under {root.name}. Make an issuer of another "
-                f"root the default first: vault write {ca.path}/root/replace default=ISSUER"
+                f"the default issuer of the PKI engine '{ca.path}' still chains to {root.name}. First make an issuer "
+                f"from another root the default: vault write {ca.path}/root/replace default=ISSUER"
             )
 
 

@@ -71,9 +71,9 @@ class Recovery:
             published = await self._verify()
         if published is self._incomplete:
             raise Unavailable(
-                "the CRL is not published while it lacks revoked certificates, for example after a storage restore. "
-                "The leader revokes them again automatically: try again shortly. If the error persists, see the "
-                "alerts on the Overview page",
+                "the CRL is temporarily unavailable because some revoked certificates are missing from it, for "
+                "example after a storage restore. The leader adds them back automatically: try again shortly. "
+                "If the error persists, see the alerts on the Overview page",
                 _RETRY_SECONDS,
             )
         return published
@@ -107,7 +107,11 @@ class Recovery:
         lost = [certificate async for certificate in Gently(unlisted) if _is_lost(certificate, published, passed)]
         if lost:
             published = await self._revoker.revoke_again(lost)
-            _log.info("revoked certificates again that were missing from the private CA's CRL", count=len(lost))
+            _log.info(
+                "revoked certificates were missing from the private CA's CRL and have been added back. "
+                "No action is needed",
+                count=len(lost),
+            )
         await self._refresh_expired()
         await self._records.remove_obsolete(self._clock.passed())
         copied = await self._copy_from_engine(published)

@@ -103,7 +103,10 @@ class CaRevoker:
                 "the server's AppRole, or revoke the certificate by its PEM"
             ) from error
         except IssuanceFailed as error:
-            raise RevocationFailed(f"the CRL of {authority.name} can't be extended: {error}") from error
+            raise RevocationFailed(
+                f"the serial numbers can't be added to the CRL of {authority.name}: {error}. "
+                "Fix the cause, then revoke them again"
+            ) from error
         published = await self.rebuild_and_publish()
         listed = [ca.crl.serials for ca in published.authorities if ca.crl and ca.crl_scope == authority.crl_scope]
         if not listed or not entries.keys() <= listed[0]:

@@ -153,14 +153,17 @@ class AriPolling:
             await self._ask(key)
         except AcmeManagerError as error:  # this node is no longer the leader
             _log.warning(
-                "the CA's suggested renewal window (ARI) was not saved; the current renewal date stays",
+                "the CA's suggested renewal window (ARI) was not saved; the current renewal date stays. "
+                "No action is needed",
                 key=key,
                 error=str(error),
             )
             self._held[key] = self._clock.now() + _RARELY
         except Exception:  # noqa: BLE001 a bug or an unexpected record must not stop the renewals
             _log.exception(
-                "the CA's suggested renewal window (ARI) was not fetched; the current renewal date stays", key=key
+                "the CA's suggested renewal window (ARI) was not fetched because of an internal error; the current "
+                "renewal date stays. Please report this as a bug",
+                key=key,
             )
             self._held[key] = self._clock.now() + _RARELY
         finished(key)
@@ -171,7 +174,9 @@ class AriPolling:
             facts = await self._issuers.facts_of(issuer, _PATIENCE)
         except Exception:  # noqa: BLE001 a bug must not stop the renewals
             _log.exception(
-                "could not determine whether the CA supports renewal information (ARI), will retry", issuer=issuer
+                "could not determine whether the CA supports renewal information (ARI), will retry. "
+                "Please report this as a bug",
+                issuer=issuer,
             )
             return
         if facts and facts.renewal_info:
@@ -201,7 +206,8 @@ class AriPolling:
             level = logging.DEBUG if known.ask_failures else logging.INFO
             _log.log(
                 level,
-                "the CA's suggested renewal window (ARI) was not fetched; the current renewal date stays",
+                "the CA's suggested renewal window (ARI) was not fetched; the current renewal date stays. "
+                "The CA will be asked again later",
                 key=key,
                 issuer=issuer,
                 error=said,
@@ -371,7 +377,8 @@ class CrlWorker:
                 return await aside(len(crl) > _SMALL, revoked_in, crl, source.key, serials, self.base.clock.now())
             except (AcmeManagerError, ValueError) as error:
                 _log.warning(
-                    "the CA's CRL can't be read, so revoked certificates may go unnoticed",
+                    "the CA's CRL can't be read, so revoked certificates may go unnoticed. "
+                    "If this persists, check that this node can download the CRL",
                     issuer=source.issuer,
                     url=url,
                     error=str(error),

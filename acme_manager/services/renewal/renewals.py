@@ -156,7 +156,8 @@ class Renewals:
         await _in_batches(self._touched.take(), self._schedule)
         if self._forgotten:
             _log.warning(
-                "discarded renewal failures that are dated in the future; a node's clock was probably ahead",
+                "discarded renewal failures that are dated in the future; a node's clock was probably ahead. "
+                "Check time synchronization on all nodes",
                 certificates=self._forgotten,
             )
             self._forgotten = 0
@@ -402,7 +403,8 @@ class Renewals:
             self._state.publish_renewal(key, state)
         except AcmeManagerError as error:  # this node is about to learn that it is no longer the leader
             _log.warning(
-                "renewal status not shared with the other nodes, which may show an outdated status",
+                "renewal status not shared with the other nodes, which may show an outdated status. "
+                "No action is needed unless this repeats",
                 key=key,
                 error=str(error),
             )
@@ -431,7 +433,10 @@ async def _in_batches(keys: Iterable[str], work: Callable[[str], None]) -> int:
         try:
             work(key)
         except Exception:  # noqa: BLE001 an unforeseen record must not keep the others from being renewed
-            _log.exception("internal error while scheduling a renewal, skipped the certificate", key=key)
+            _log.exception(
+                "internal error while scheduling a renewal, skipped the certificate. Please report this as a bug",
+                key=key,
+            )
         if number % _BATCH == 0:
             await trio.lowlevel.checkpoint()
     return number

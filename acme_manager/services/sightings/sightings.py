@@ -213,7 +213,8 @@ class Sightings:
             )
         if certificate.partly:
             raise InvalidRequest(
-                "the certificate also has names that are not yours: ask an administrator to ignore the certificate",
+                "the certificate also has names that are not yours, so you can't mark it as ignored: "
+                "ask an administrator to ignore the certificate",
                 "why",
             )
         if not why or until <= self._now():
@@ -269,8 +270,8 @@ class Sightings:
             if one.about.certificate == certificate:
                 return self.current(one, access)
         raise NotFound(
-            "no source has reported this certificate recently, or you may not see it: see the Discovery page for the "
-            "current list"
+            "no source has reported this certificate recently, or you lack permission to view it: "
+            "see the Discovery page for the current list"
         )
 
     def current(self, one: SeenCertificate, access: Access) -> SeenCertificate:

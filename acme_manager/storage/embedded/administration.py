@@ -346,7 +346,7 @@ async def force_alone(node: StorageNode) -> None:
     if completed is None:
         return
     _log.warning(
-        "forcing a new storage cluster from this node's data alone",
+        "forcing a new storage cluster from this node's data alone; changes that only the other nodes have are lost",
         others=listed(node.place.others),
         remedy=f"before you start another node again, move the contents of {node.folder.path} aside on that node",
     )
@@ -439,7 +439,9 @@ def _check(file: BinaryIO, name: Path) -> None:
             while content.read(_CHUNK):
                 pass
     except (gzip.BadGzipFile, EOFError) as error:
-        raise EmbeddedStorageFailed(f"{name} is damaged or is not a complete snapshot: {error}") from error
+        raise EmbeddedStorageFailed(
+            f"{name} is damaged or is not a complete snapshot: {error}. Use another snapshot file"
+        ) from error
     file.seek(0)
 
 
@@ -462,4 +464,7 @@ async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
             yield client
     except httpx.HTTPError as error:
         after = f"after {trio.current_time() - began:.0f} s (the limit is one hour)"
-        raise EmbeddedStorageFailed(f"the snapshot failed at {url} {after}: {reason(error)}") from error
+        raise EmbeddedStorageFailed(
+            f"the snapshot failed at {url} {after}: {reason(error)}. "
+            "Check `acme-manager-server storage status`, then try again"
+        ) from error

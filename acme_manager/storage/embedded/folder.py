@@ -214,7 +214,9 @@ async def claimed(path: Path) -> AsyncIterator[int]:
     try:
         lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
-        raise EmbeddedStorageFailed(f"{path} can't be used: {error.strerror}") from error
+        raise EmbeddedStorageFailed(
+            f"{path} can't be used: {error.strerror}. Check the directory's permissions and free disk space"
+        ) from error
     try:
         used = EmbeddedStorageFailed(f"{path} is in use by another server or its OpenBao; stop it first")
         with ending_after(_LOCK_WAIT, used):
@@ -237,7 +239,10 @@ def _locked(lock: int, path: Path) -> bool:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno not in {errno.EAGAIN, errno.EACCES}:
-            raise EmbeddedStorageFailed(f"{path} can't be locked: {error.strerror}") from error
+            raise EmbeddedStorageFailed(
+                f"the storage directory {path} can't be locked: {error.strerror}. "
+                "Use a local file system that supports file locks"
+            ) from error
         return False
     return True
 

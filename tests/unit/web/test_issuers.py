@@ -59,7 +59,7 @@ async def test_what_is_wrong_is_told_with_what_stands_in_meanwhile() -> None:
         api.world.findings.note("test", None)
         api.world.findings.note("test", DirectoryUnavailable("no such host"))
         test = card(await (await administrator(api)).get("issuers"), "test")
-        for words in ("Unavailable", "no such host", "The CA was last healthy", "Fallback in the meantime: spare"):
+        for words in ("Unavailable", "no such host", "The CA was last healthy", "can fail over to: spare"):
             assert words in test.text
         api.world.findings.note("test", None, withdrawn={"tlsclient": 2})
         test = card(await (await administrator(api)).get("issuers"), "test")
