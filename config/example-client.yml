@@ -37,20 +37,21 @@ common:
   post_cmd_run: systemctl reload nginx
   # post_cmd_timeout: 60
 
-  # Revoking and deleting certificates.
+  # What the agent does when a certificate is reissued, or removed from this file.
   # revoke_on_update: false            # true: revoke the old certificate after it was reissued
   # revoke_on_delete: false            # true: revoke a certificate when it is deleted
   # delay_before_delete: 7d            # how long to keep a certificate that was removed from this file
 
-  # Install the root certificates and CRLs of these private CAs, for verifying clients (docs/client-certificates.md).
+  # Names of private CA issuers whose root certificates and CRLs the agent installs, so that services on this host can
+  # verify TLS client certificates (docs/client-certificates.md).
   # trust: [private-client]
 
   # Requests to the server: timeout and retries. Times are in seconds.
-  # certificate_timeout: 270
+  # certificate_timeout: 270           # timeout of a request that waits for the CA to issue a certificate
   # http_client_retry_max: 4
   # http_client_retry_wait_min: 1
   # http_client_retry_wait_max: 30
-  # http_client_retry_status_code: [423]
+  # http_client_retry_status_code: [423]   # retried in addition to 429, 500, 502, 503 and 504
   # http_client_debug: false
 
 certificate:
@@ -61,9 +62,9 @@ certificate:
   - domain: "*.example.com"
     issuer: letsencrypt
     name: wildcard
-    bundle: true
-    # days: 90
-    # renewal_days: 20-30
+    bundle: true                 # include the chain in the certificate file
+    # days: 90                   # requested lifetime
+    # renewal_days: 20-30        # renew 20 to 30 days before expiry
     # dns_challenge: rfc2136
     # key_type: rsa2048
     # labels: team=web,env=prod

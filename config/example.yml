@@ -26,14 +26,14 @@ common:
   rootpath_certificate: /var/lib/acme-manager/certificates
 
   # How many days before expiry a certificate is renewed: a number, or a range to spread renewals over several days.
-  # A request can override this value with renewal_days.
+  # "20-30" renews 20 to 30 days before expiry. A request can override this value with renewal_days.
   # cert_days_renewal: "20-30"
 
   # Timeout for issuing one certificate, including validation, in seconds.
   # cert_timeout: 240
 
-  # Maintenance windows in which renewals may start, and freezes in which they may not: days, hours or both, in
-  # renewal_timezone. A certificate that would otherwise expire is renewed anyway.
+  # Renewals start only during renewal_windows, and never during renewal_freezes. Each entry gives days, hours or both,
+  # in the time zone renewal_timezone. A certificate that would otherwise expire is renewed anyway.
   # docs/configuration.md explains the syntax.
   # renewal_windows: ["mon-fri 08:00-16:00"]
   # renewal_freezes: ["12-20..01-06", "fri 12:00-24:00"]
@@ -67,26 +67,26 @@ common:
   notifications:
     - name: operations
       to: vault:notifications#operations
-      # signing_secret: none
-      # owners: []
-      # quiet_hours: ["22:00-07:00"]
-      # timezone: UTC
-      # after: 15m
-      digest: true
+      # signing_secret: none           # if set, `to` is the URL of a webhook, and this secret signs the requests
+      # owners: []                     # notify only about these owners, such as ["shop-*"]; empty means all
+      # quiet_hours: ["22:00-07:00"]   # send nothing during these hours
+      # timezone: UTC                  # time zone of quiet_hours and of the digest
+      # after: 15m                     # how long an alert must last before a notification is sent
+      digest: true                     # also send a monthly summary
 
   # Requests to CAs: the number of retries, and the shortest and longest pause between attempts, in seconds.
   http_client_retry_max: 3
   # http_client_retry_wait_min: 1
   # http_client_retry_wait_max: 10
 
-  # HTTP statuses to retry, in addition to 429 and all from 500 except 501. Default: none.
+  # Additional HTTP status codes from a CA to retry. 429 and all 5xx codes except 501 are always retried. Default: none.
   http_client_retry_status_code: [429, 500, 502, 503, 504]
 
   # Log every request to a CA and its response, without secrets.
   # http_client_debug: false
 
   # Allow each owner at most rate_limit_max_requests orders for the same certificate within rate_limit_window.
-  # A token can override both values.
+  # An API token can have its own values for these two settings.
   # rate_limit_enabled: false
   # rate_limit_window: 1h
   # rate_limit_max_requests: 1
@@ -122,20 +122,21 @@ issuer:
     # http_challenge: ""
     # http_challenge_config: ""      # for webroot, memcached and s3, like {roots: [/var/www/html]}; docs/http-01.md
 
-    # Maximum requests per second to the CA. Default: as many as the CA accepts.
+    # Maximum number of requests per second that the server sends to the CA. Default: as many as the CA accepts.
     # overall_request_limit: 18
 
-    # Seconds to wait for the certificate once the order is finalized.
+    # Seconds to wait for the CA to issue the certificate, after domain validation.
     certificate_timeout: 300
 
     # Maximum number of concurrent orders; further orders wait. Default: as many as the CA accepts.
     # max_orders: 8
 
-    # If the CA offers several chains: the common name of the topmost issuer of the chain to use. Default: none.
+    # If the CA offers several certificate chains, use the chain whose topmost issuer has this common name, such as
+    # "ISRG Root X1". Default: none.
     # preferred_chain: ""
 
     # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited. CAA records
-    # must allow them.
+    # must also allow these fallback CAs.
     # fallback: [sectigo]
 
     # The CA's rate limits, which the server stays within: letsencrypt, letsencrypt-staging or none, or a preset with
@@ -255,7 +256,8 @@ storage:
     token_prefix: "tokens"           # default: token
     # mount_path: "approle"          # where the AppRole method is mounted
 
-    # If secret_id is a wrapping token: the path where the token was created. Default: none, a plain secret ID
+    # If secret_id is a response-wrapping token, set this to the Vault path that created the token.
+    # Leave it unset (the default) if secret_id is a plain secret ID.
     # secret_id_response_wrapping_path: auth/approle/role/acme-manager/secret-id
 
     # Allow an http URL for a Vault on another host. Private keys then cross the network unencrypted. Default: false
@@ -264,7 +266,7 @@ storage:
     # File with CAs to trust for the Vault server. Default: the file in BAO_CACERT or VAULT_CACERT, or the system's.
     # ca_file: /etc/acme-manager/vault-ca.pem
 
-    # The number of retries, and the shortest and longest pause between attempts, in seconds.
+    # Requests to Vault: the number of retries, and the shortest and longest pause between attempts, in seconds.
     # retry_max: 3
     # retry_wait_min: 1
     # retry_wait_max: 10

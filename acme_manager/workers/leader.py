@@ -84,7 +84,7 @@ class LeaderTasks:
             if differing := [key for _, _, changed, gone in found.kinds for key in (*changed, *gone)]:
                 told = {f"{kind}s": f"{len(new)} changed, {len(gone)} gone" for kind, _, new, gone in found.kinds}
                 _log.info(
-                    "storage differed from the cluster state, which was updated to match",
+                    "storage differed from the nodes' cached state; the cache was updated, no action is needed",
                     **told,
                     first=", ".join(differing[:_NAMED]),
                 )

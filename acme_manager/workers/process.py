@@ -46,7 +46,7 @@ async def watch_signals(
                 hangup.ring()
                 continue
             if stopping.is_set():
-                _log.warning("second signal, exiting immediately", signal=signal.Signals(number).name)
+                _log.warning("second stop signal, exiting without cleanup", signal=signal.Signals(number).name)
                 os._exit(128 + number)
             _log.info("stopping", signal=signal.Signals(number).name)
             stopping.set()
@@ -57,7 +57,7 @@ async def watch_signals(
 
 async def _exit_when_late() -> None:
     await trio.sleep(STOP_BUDGET)
-    _log.error("shutdown took too long, exiting", seconds=STOP_BUDGET)
+    _log.error("shutdown took too long, exiting without waiting for unfinished work", seconds=STOP_BUDGET)
     os._exit(1)
 
 
