@@ -103,7 +103,8 @@ class Ring(Cluster):
         core = Leadership(settings.lease, self.name, rng, now)
         if settings.force_new_cluster:
             _log.warning(
-                "FORCING A NEW CLUSTER: this node becomes the only voter; the others must be permanently gone",
+                "FORCING A NEW CLUSTER: this node becomes the only node that votes in leader elections. All other "
+                "nodes must be permanently gone",
                 name=self.name,
                 remedy=(
                     "remove -ring.force-new-cluster from this node's flags now, so that the next start does not "

@@ -193,7 +193,11 @@ class ElectionDriver:
         """After `resign`, note in the fence record that nobody leads: then the next node starts without the others."""
         while (write := self._core.vacate(*await self._fences.read())) is not None:
             if await self._fences.write(write.fence, write.expected) is Written.OK:
-                _log.info("leadership released; no other node took over", term=write.fence.term)
+                _log.info(
+                    "leadership released; no other node took over. The next node that starts can become leader. No "
+                    "action is needed",
+                    term=write.fence.term,
+                )
                 return
             await trio.sleep(_AGAIN)  # a last write of the term was still on its way, or the read was late
 

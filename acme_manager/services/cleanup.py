@@ -144,7 +144,10 @@ class _Round:
             if self.tally[_FAILED] <= _SAID:
                 told = {"key": secret.key, "version": decision.version, "error": str(error)}
                 _log.warning(
-                    "cleanup of a secret failed; the next run tries again", action=decision.action.value, **told
+                    "cleanup of a secret failed; the next run tries again. If this recurs, fix the cause shown in the "
+                    "error field",
+                    action=decision.action.value,
+                    **told,
                 )
 
     async def _revoke(self, secret: Secret, decision: Decision) -> None:
@@ -201,7 +204,11 @@ class _Round:
     def _done(self, secret: Secret, decision: Decision) -> None:
         self._count(decision.action)
         told = {"key": secret.key, "version": decision.version, "reason": decision.reason}
-        _log.info("cleaned up", action=decision.action.value, **told)
+        _log.info(
+            "storage cleanup processed a secret; the action field says what was done",
+            action=decision.action.value,
+            **told,
+        )
 
     def _count(self, what: str, number: int = 1) -> None:
         self.tally[what] += number

@@ -232,7 +232,8 @@ async def saved_at_the_end(ring: RingPort, save: Callable[[], Awaitable[object]]
                     await save()
                 except Unavailable as error:
                     _log.warning(
-                        "cluster state not saved to storage at shutdown; its latest changes are lost if all nodes stop",
+                        "cluster state not saved to storage at shutdown; its latest changes are lost if all nodes "
+                        "stop. Check that storage is reachable and unsealed before you stop the other nodes",
                         error=str(error),
                     )
 
@@ -287,7 +288,8 @@ class WorkerGroup:
                         failures.inc()
                         why = str(error)
                         _log.exception(
-                            "background worker failed, will retry at its next run",
+                            "background worker failed, will retry at its next run. If this recurs, fix the cause "
+                            "shown in the error field, or report it as a bug",
                             worker=name,
                             error=why,
                             next_in=period,

@@ -179,7 +179,7 @@ class Approvals:
             if not participant.may_cancel(request):
                 raise Denied(
                     f"only '{request.owner}' can withdraw its pending request for {request.name}, with the scope "
-                    "'create' or 'update'. A protecting team can deny the request"
+                    "'create' or 'update'. A team that has this name in its protected names can deny the request"
                 )
             await self._store.remove(request)
             self.changed.ring()

@@ -98,7 +98,7 @@ class TokenWriter:
                 self.state.tokens.publish(old.id, old)
         _log.warning(
             "creating or replacing a token was rolled back because its new secret never reached the caller; repeat "
-            "the request",
+            "the request to create or replace the token",
             id=id,
             replaced=old is not None,
         )

@@ -184,7 +184,11 @@ def _decode_batch(batch: bytes) -> list[Note]:
     try:
         return [(str(key), msgspec.convert(fetch, Fetch)) for key, *fetch in decode(batch)]
     except (ValueError, TypeError) as error:
-        _log.warning("ignoring certificate download records from another node that can't be decoded", error=str(error))
+        _log.warning(
+            "another node sent certificate download records that can't be decoded; these records are ignored. If this "
+            "recurs, check that all nodes run the same release",
+            error=str(error),
+        )
         return []
 
 

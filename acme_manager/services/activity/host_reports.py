@@ -364,7 +364,8 @@ class Reports:
         if found is None:
             raise InvalidRequest(f"{why}: on the Hosts page, remove hosts that no longer exist", "host")
         _log.warning(
-            "limit for host reports reached, removed an offline host from the list",
+            "limit for host reports reached, removed an offline host from the list. On the Hosts page, remove hosts "
+            "that no longer exist",
             host=found.report.host,
             owner=found.owner,
         )
@@ -544,7 +545,8 @@ class HostRecords:
             await self._records.put(encode_report(host).decode(), host.owner, host.report.host)
         except (InvalidRequest, RecordTooLarge) as error:
             _log.warning(
-                "host report can't be saved to storage, so it is kept in memory only",
+                "host report can't be saved to storage, so it is kept in memory only. Fix the cause shown in the "
+                "error field",
                 owner=host.owner,
                 host=host.report.host,
                 error=str(error),

@@ -278,7 +278,8 @@ class Audit:
         """Give up an entry, since too many are waiting."""
         self._metrics.lost.inc()
         _log.error(
-            "audit log entry dropped before it was stored: too many entries are waiting for storage",
+            "audit log entry dropped before it was stored: too many entries are waiting for storage. This log line "
+            "contains the dropped entry. Check that storage is reachable and unsealed",
             **entry_to_json(entry),
         )
 
@@ -292,7 +293,13 @@ class Audit:
             self._doubtful = True
             waiting = len(self._queue) + len(self._waiting())
             on_disk = self._journal.holds  # the others are lost if all nodes are killed
-            _log.error("audit log not stored, will be retried", error=error, waiting=waiting, on_disk=on_disk)
+            _log.error(
+                "audit log not stored; saving the waiting entries will be retried. Check that storage is reachable "
+                "and unsealed",
+                error=error,
+                waiting=waiting,
+                on_disk=on_disk,
+            )
             return None
         finally:
             self._journal.keep([*self._unfinished, *self._queue, *self._waiting()])
@@ -351,7 +358,12 @@ class Audit:
     def _give_up(self, entry: AuditRecord, error: RecordTooLarge) -> None:
         """Leave out an entry that storage will never accept, so that it does not hold up the others."""
         self._metrics.lost.inc()
-        _log.error("audit log entry can't be stored, dropped", reason=str(error), **entry_to_json(entry))
+        _log.error(
+            "audit log entry can't be stored because it is too large, and was dropped. This log line contains the "
+            "entry; keep the line if you need a complete audit trail",
+            reason=str(error),
+            **entry_to_json(entry),
+        )
         self._mark(entry.number)
 
     async def _append(self, head: Head, entries: Sequence[AuditRecord]) -> tuple[Head, Sequence[AuditRecord]]:
@@ -362,7 +374,11 @@ class Audit:
             except RecordTooLarge as error:
                 if len(entries) == 1:
                     raise
-                _log.warning("audit log segment is too large for storage, splitting it", error=str(error))
+                _log.warning(
+                    "a batch of audit log entries is too large for storage, and is split into smaller batches. No "
+                    "action is needed",
+                    error=str(error),
+                )
                 entries = entries[: len(entries) // 2]
 
     async def _catch_up(self, head: Head) -> None:
@@ -421,7 +437,12 @@ class Audit:
         try:
             entry = entry_from_json(json.loads(value))
         except (ValueError, TypeError) as error:  # written by a node of another version
-            _log.warning("audit log entry in the shared map can't be read, skipped", key=key, error=str(error))
+            _log.warning(
+                "an audit log entry from another node can't be read and was skipped. Check that all nodes run the "
+                "same release",
+                key=key,
+                error=str(error),
+            )
             return
         self._slots[key] = entry
         self._newest = max(self._newest or 0, entry.number)

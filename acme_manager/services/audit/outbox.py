@@ -87,7 +87,10 @@ class AuditJournal:
                     found.append(entry_from_json(json.loads(line)))
                 except (ValueError, TypeError) as error:  # the last line may have been cut off
                     _log.warning(
-                        "audit log entry on disk can't be read, skipped", path=str(self._path), error=str(error)
+                        "an entry in the local buffer file of the audit log can't be read and was skipped; a crash "
+                        "may have truncated it. No action is needed unless this recurs",
+                        path=str(self._path),
+                        error=str(error),
                     )
         except FileNotFoundError:
             pass
@@ -228,7 +231,10 @@ class AuditOutbox:
         except (AcmeManagerError, trio.TooSlowError) as error:
             self._failures.inc()
             _log.warning(
-                "audit log entries not passed to the leader through storage, will retry", error=error, waiting=len(self)
+                "audit log entries not passed to the leader through storage; this will be retried. Check that storage "
+                "is reachable and unsealed",
+                error=error,
+                waiting=len(self),
             )
             return False
         finally:
@@ -308,7 +314,8 @@ async def leave(vault: VaultConfig, entry: AuditRecord) -> None:
                 trouble = str(error)
             await trio.sleep(_GLANCE)
     _log.error(
-        "can't record this command in the audit log: storage did not accept the entry",
+        "can't record this command in the audit log: storage did not accept the entry. Check that storage is "
+        "reachable and unsealed, and record the command manually if you need a complete audit trail",
         action=entry.action,
         error=trouble,
     )

@@ -59,7 +59,11 @@ class AuditSegments:
             if found.value is not None:
                 return replace(head_from_json(found.value), version=found.version)
         except ValueError as error:
-            _log.error("audit log index (head) is unreadable, rebuilding it from the stored segments", error=str(error))
+            _log.error(
+                "the index of the audit log is unreadable, and is being rebuilt from the stored entries. No action is "
+                "needed unless this recurs",
+                error=str(error),
+            )
         return replace(await self._listed(), version=found.version)
 
     async def append(self, head: Head, entries: Sequence[AuditRecord]) -> tuple[Head, Sequence[AuditRecord]]:
@@ -301,5 +305,9 @@ def _place(cursor: str) -> Place | None:
         return None
     number, dot, at = cursor.partition(".")
     if not (dot and all(one.isascii() and one.isdigit() and len(one) < 20 for one in (number, at))):
-        raise InvalidRequest("'cursor' must come from an earlier response", "cursor")
+        raise InvalidRequest(
+            "'cursor' must come from an earlier response: send that response's 'cursor' unchanged, or omit 'cursor' "
+            "for the first page",
+            "cursor",
+        )
     return int(number), int(at)

@@ -343,7 +343,8 @@ async def _note(storage: Storage, prefix: str, at: datetime, interval: float) ->
             await storage.put(key, record, expected=found.version)
     except (StaleVersion, Unavailable) as error:
         _log.warning(
-            "backup time not saved to storage, so the backup metrics and alerts won't count this backup",
+            "backup time not saved to storage, so the backup metrics and alerts won't count this backup. The backup "
+            "itself is not affected. Check that storage is reachable and unsealed",
             error=str(error),
         )
 

@@ -60,7 +60,10 @@ def read_identities(content: bytes, passphrase: str = "") -> Sequence[Identity]:
         lines = [line.strip() for line in content.decode("utf-8-sig").splitlines()]
         found = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
     except pyrage.DecryptError:
-        raise InvalidRequest("can't be read with the passphrase in -backup.passphrase-file") from None
+        raise InvalidRequest(
+            "can't be read with the passphrase in -backup.passphrase-file: check that the passphrase belongs to this "
+            "key"
+        ) from None
     except (pyrage.IdentityError, UnicodeDecodeError):
         found = []
     if not found:

@@ -126,7 +126,9 @@ class CurrentRows:
                     self._refresh(key, now)
                 except Exception:  # noqa: BLE001 an unexpected record must not hide the others
                     _log.exception(
-                        "internal error while computing the status of a certificate, skipped the certificate", key=key
+                        "internal error while computing the status of a certificate; the certificate may be missing "
+                        "from lists. Please report this as a bug",
+                        key=key,
                     )
                     self._drop(key)
             await trio.lowlevel.checkpoint()

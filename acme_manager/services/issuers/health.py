@@ -194,7 +194,8 @@ class IssuerHealth:
             now = self._findings.note(name, error, **needs)
             if now.error not in {"", known}:
                 _log.warning(
-                    "issuer unavailable: its certificates can't be issued or renewed",
+                    "issuer unavailable: its certificates can't be issued or renewed. Fix the cause shown in the "
+                    "error field; the Issuers page shows the issuer's status",
                     issuer=name,
                     error=now.error,
                     told=now.cause,

@@ -221,7 +221,7 @@ class IssuerKeeper:
             await held.over.wait()
             await trio.sleep(held.grace)
         if name not in self._held:
-            _log.info("issuer closed", issuer=name)
+            _log.info("issuer closed: this node no longer uses it. No action is needed", issuer=name)
             self._closed(name)
 
 
@@ -230,6 +230,11 @@ async def _read_account(name: str, issuer: Issuer, until: float) -> None:
         with trio.fail_at(until):
             await issuer.read_account()
     except (StorageUnavailable, StorageDenied, trio.TooSlowError) as error:
-        _log.info("account not checked: storage is unavailable", issuer=name, reason=str(error) or "no answer in time")
+        _log.info(
+            "the issuer's ACME account was not checked because storage is unavailable. Check that storage is "
+            "reachable and unsealed",
+            issuer=name,
+            reason=str(error) or "no answer in time",
+        )
     except AcmeManagerError as error:
         raise ConfigInvalid("config", [Complaint(f"issuer.{name}", str(error))]) from error

@@ -125,13 +125,15 @@ class StorageRollbacks:
         first = tuple(replace(some, keys=some.keys[:_MOST]) for some in found)
         rollback = StorageRollback(at=self._clock.now(), found=first)
         _log.warning(
-            "storage went back to an older state, probably by a restore; check the listed differences",
+            "storage went back to an older state, probably through a snapshot restore. The following log lines list "
+            "the changed records: check each of them",
             result=str(rollback),
         )
         for some in found:
             async for key in Gently(some.keys):
                 _log.warning(
-                    "record changed because storage went back to an older state",
+                    "record changed because storage went back to an older state. Check this record, and repeat any "
+                    "change that was lost",
                     kind=some.kind,
                     key=key,
                     change=some.change,

@@ -253,7 +253,8 @@ class Picture:
             # A leader has just replaced it, and removed what it no longer needs.
         if trouble:
             _log.warning(
-                "index snapshot not used, reading every certificate from storage instead; this start takes longer",
+                "index snapshot not used (a cache of the certificate list). Every certificate is read from storage "
+                "instead, so this start takes longer. No action is needed unless this recurs",
                 reason=trouble,
             )
         return found
@@ -397,7 +398,10 @@ class Picture:
             record = msgspec.to_builtins(head)
             self._version = await self.base.storage.put(self.head_path, record, expected=self._version)
         except StaleVersion:
-            _log.warning("index snapshot was overwritten by another process, writing a new snapshot")
+            _log.warning(
+                "the index snapshot (a cache of the certificate list) was overwritten by another process, and will be "
+                "written again. If this recurs, check that no other cluster uses the same storage paths"
+            )
             self._layers, self._version = (), (await self.base.storage.get_current(self.head_path)).version
             return
         except AcmeManagerError:

@@ -96,7 +96,11 @@ class Reconciler:
         for record in open_orders:
             if self.base.jobs.busy(record.certificate.id.key):
                 continue  # somebody has just dismissed it, or it is being deleted
-            _log.info("order resumed", key=record.certificate.id.key, url=record.order.url)
+            _log.info(
+                "order resumed: this node continues an unfinished certificate order at the CA. No action is needed",
+                key=record.certificate.id.key,
+                url=record.order.url,
+            )
             self.lifecycle.certificates.resume(record)
         await self.issuing.attempts.interrupt(self.base.jobs.busy)
         self.base.jobs.admit(self._compare_first)
@@ -231,14 +235,22 @@ class Reconciler:
             proper = keys.certificate_key(self.base.prefix, stored.certificate.id)
         except (ValueError, AcmeManagerError) as error:
             _log.warning(
-                "ignoring a secret in storage that is not a valid certificate record", key=key, error=str(error)
+                "ignoring a secret in storage that is not a valid certificate record. Correct the secret, or move it "
+                "out of the storage path for certificates",
+                key=key,
+                error=str(error),
             )
             return
         if without_pasted_keys(value) is not value:
             self.lifecycle.pasted_keys.found(key, stored.certificate.id)
         if key != proper:
             if keys.old_named_id_from_key(self.base.prefix, key) != stored.certificate.id:
-                _log.warning("ignoring a certificate that is stored at the wrong path", key=key, belongs=proper)
+                _log.warning(
+                    "ignoring a certificate that is stored at the wrong path. To have it managed, move the secret to "
+                    "the path in the 'belongs' field",
+                    key=key,
+                    belongs=proper,
+                )
                 return
             await self._migrate(key, proper, stored)
         id = stored.certificate.id.key
@@ -254,7 +266,8 @@ class Reconciler:
                 self.base.state.publish(stored.certificate)
             except InvalidRequest as error:
                 _log.warning(
-                    "ignoring a stored certificate whose name is too long; it won't be listed or renewed",
+                    "ignoring a stored certificate whose name is too long; it won't be listed or renewed. Request the "
+                    "certificate again with a shorter name",
                     key=key,
                     error=str(error),
                 )
@@ -275,7 +288,11 @@ class Reconciler:
             self.base.state.withdraw(key)
             self.issuing.attempts.note_removal(known)
             done.certificates_gone.append(key)
-            _log.info("certificate is no longer in storage", key=key)
+            _log.info(
+                "certificate is no longer in storage, so it is no longer renewed. If the removal was not intended, "
+                "restore the certificate or request it again",
+                key=key,
+            )
 
     def _below(self, key: str) -> str:
         return key.removeprefix(keys.clean_prefix(self.base.prefix) + "/")
@@ -288,10 +305,19 @@ class Reconciler:
         try:
             await self.base.storage.put(proper, stored_to_json(stored), expected=0)
         except StaleVersion:
-            _log.warning("ignoring an outdated copy of a certificate at its former storage path", key=key, newer=proper)
+            _log.warning(
+                "ignoring an outdated copy of a certificate at its former storage path. The path in the 'newer' field "
+                "is used instead. No action is needed",
+                key=key,
+                newer=proper,
+            )
             return
         await self.base.storage.delete(key)
-        _log.info("named certificate moved to its current path", key=key, path=proper)
+        _log.info(
+            "certificate moved from the storage path of an earlier release to its current path. No action is needed",
+            key=key,
+            path=proper,
+        )
 
 
 async def _retry_forever(step: Callable[[], Awaitable[T]]) -> T:
@@ -301,7 +327,12 @@ async def _retry_forever(step: Callable[[], Awaitable[T]]) -> T:
             return await step()
         except AcmeManagerError as error:
             pause = next(pauses)
-            _log.error("can't load certificates and tokens from storage, will retry", error=error, retry_in=pause)
+            _log.error(
+                "can't load certificates and tokens from storage, will retry. Check that storage is reachable and "
+                "unsealed",
+                error=error,
+                retry_in=pause,
+            )
             await trio.sleep(pause)
 
 
@@ -338,7 +369,8 @@ class TokenReconciler:
         with suppress(StaleVersion):  # the next comparison does it
             await self.base.storage.put(key, token_to_secret(token), expected=version)
             _log.info(
-                "restored the read restriction of a token, which a leader with an older release had dropped",
+                "a node with an older release had dropped a token's limit on what it may read; the limit was "
+                "restored. No action is needed",
                 id=token.id,
             )
 
@@ -352,7 +384,8 @@ class TokenReconciler:
                 self.base.state.tokens.publish(token.id, token)
             except InvalidRequest as error:
                 _log.warning(
-                    "ignoring a stored token whose ID is too long; the token can't be used",
+                    "ignoring a stored token whose ID is too long; the token can't be used. Create a new token for "
+                    "its client",
                     id=token.id,
                     error=str(error),
                 )
@@ -385,7 +418,12 @@ class TokenReconciler:
         if known is not None and self.base.state.tokens.get(known.id) is known:
             self.base.state.tokens.withdraw(known.id)
             done.tokens_gone.append(known.id)
-            _log.info("token is no longer in storage", id=known.id, key=key)
+            _log.info(
+                "token is no longer in storage, so it is refused from now on. If a client still uses it, give that "
+                "client a new token",
+                id=known.id,
+                key=key,
+            )
 
 
 async def _places_of_tokens(base: Base) -> Mapping[str, Sequence[str]]:
@@ -406,7 +444,12 @@ async def _read_token(base: Base, id: str, places: Sequence[str]) -> tuple[Seque
             if places[0] != (proper := keys.token_key(base.token_prefix, token.username, id)):
                 raise ValueError(f"the token should be stored at {proper}")
     except (ValueError, InvalidRequest) as error:
-        _log.warning("ignoring a secret in storage that is not a valid token record", key=places[0], error=str(error))
+        _log.warning(
+            "ignoring a secret in storage that is not a valid token record. Correct the secret, or move it out of the "
+            "storage path for tokens",
+            key=places[0],
+            error=str(error),
+        )
         return places, secret, None
     return places, secret, token
 
@@ -469,7 +512,10 @@ class StatePreload:
 
     async def run(self) -> None:
         """Return once this node has its state, from whom ever."""
-        told = Told(_log, "can't load certificates and tokens from storage, will retry")
+        told = Told(
+            _log,
+            "can't load certificates and tokens from storage, will retry. Check that storage is reachable and unsealed",
+        )
         while not self.base.state.loaded.is_set():
             with trio.move_on_after(_PATIENCE):
                 await self.base.state.loaded.wait()
@@ -495,7 +541,11 @@ class StatePreload:
             for owner, team in teams.items():
                 self.base.state.teams.put(owner, team)
             await self.base.state.preload(certificates, tokens)
-            _log.info("no leader: state read from storage", certificates=len(certificates), tokens=len(tokens))
+            _log.info(
+                "the cluster has no leader yet, so this node read the certificates and tokens directly from storage",
+                certificates=len(certificates),
+                tokens=len(tokens),
+            )
 
     async def _certificate(self, found: list[Certificate], key: str) -> None:
         value = (await self.base.storage.get(key)).value
@@ -506,7 +556,10 @@ class StatePreload:
                     found.append(certificate)
             except (ValueError, AcmeManagerError) as error:
                 _log.debug(
-                    "ignoring a secret in storage that is not a valid certificate record", key=key, error=str(error)
+                    "ignoring a secret in storage that is not a valid certificate record. Correct the secret, or move "
+                    "it out of the storage path for certificates",
+                    key=key,
+                    error=str(error),
                 )
 
 
@@ -563,7 +616,8 @@ class KeptEntries:
                 size += len(json.dumps([key, value.decode()])) + 2
                 if size > _MOST:
                     _log.warning(
-                        "cluster state is too large to save completely; the unsaved entries are lost if all nodes stop",
+                        "cluster state is too large to save completely; the unsaved entries are lost if all nodes "
+                        "stop. Restart nodes one at a time to keep these entries",
                         stored=len(found),
                     )
                     return found

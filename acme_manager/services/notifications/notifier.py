@@ -205,7 +205,7 @@ class Notifier:
             where = f"'{key}' from {value}"
             if found := await self.secrets.value(value, where):
                 return found
-            raise DnsFailed(f"{where}: the value is empty; store the value there", cause="credentials")
+            raise DnsFailed(f"{where}: the value is empty; store the receiver's '{key}' there", cause="credentials")
         if not value.startswith(ENVIRONMENT):
             return value
         name = value.removeprefix(ENVIRONMENT)

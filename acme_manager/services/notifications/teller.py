@@ -259,7 +259,11 @@ def _read(text: str | bytes, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:  # written by a node of another version
-        _log.warning("notification history can't be read; some notifications may be repeated", error=str(error))
+        _log.warning(
+            "notification history can't be read; some notifications may be repeated. If this recurs, check that all "
+            "nodes run the same release",
+            error=str(error),
+        )
         return None
 
 

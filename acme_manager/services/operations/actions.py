@@ -381,9 +381,14 @@ def _reason(kind: OperationKind, params: OperationParams) -> Reason | None:
     if reason is not None and not params.revoke and kind is not OperationKind.REVOKE:
         raise InvalidRequest("'reason' is a revocation reason: also set 'revoke', or remove 'reason'", "reason")
     if not 0 <= params.days <= _MOST_DAYS:
-        raise InvalidRequest(f"'days' must be a number from 0 to {_MOST_DAYS}", "days")
+        raise InvalidRequest(
+            f"'days' must be a number from 0 to {_MOST_DAYS}: the days over which the replacements are spread", "days"
+        )
     if not 0 <= params.share <= 100:
-        raise InvalidRequest("'share' must be a number from 1 to 100", "share")
+        raise InvalidRequest(
+            "'share' must be a number from 1 to 100: the percentage of the selected certificates to replace in a drill",
+            "share",
+        )
     return reason
 
 

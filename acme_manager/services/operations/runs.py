@@ -197,7 +197,11 @@ class OperationRuns:
             try:
                 await self._operations.finish(operation.id)
             except AcmeManagerError as error:
-                _log.warning("can't mark a bulk operation as done, will retry", id=operation.id, error=error)
+                _log.warning(
+                    "can't mark a bulk operation as done, will retry. No action is needed unless this recurs",
+                    id=operation.id,
+                    error=error,
+                )
 
     async def _go_on(self, operation: Operation, watched: _Watched, survey: Survey) -> None:
         """Start with what is left at once, even if it failed before the operation and its next attempt is far away.
@@ -326,7 +330,11 @@ class Revoking:
                     revoked = await self._lifecycle.removal.revoke_others(certificate.id, serials, one.reason)
                 except (Unavailable, StorageDenied) as error:
                     _log.warning(
-                        "can't revoke earlier certificate versions, will retry", key=key, serials=serials, error=error
+                        "can't revoke the older certificates that this certificate replaced; the revocation will be "
+                        "retried. If this persists, fix the cause shown in the error field",
+                        key=key,
+                        serials=serials,
+                        error=error,
                     )
                     return
                 if revoked:
@@ -351,12 +359,19 @@ class Revoking:
             return
         cause = replace(cause, sentence=f"not revoked: {cause.sentence}")
         state = after_failure(self._base.state.renewal(certificate), certificate, cause, self._base.clock.now())
-        _log.info("revocation failed, will retry", key=key, cause=cause.name, error=str(error), next_try=state.retry_at)
+        _log.info(
+            "revocation failed, will retry. If this persists, fix the cause shown in the error field",
+            key=key,
+            cause=cause.name,
+            error=str(error),
+            next_try=state.retry_at,
+        )
         try:
             self._base.state.publish_renewal(key, state)
         except AcmeManagerError as lost:  # this node is about to learn that it is no longer the leader
             _log.warning(
-                "can't share a failed revocation with the other nodes; the next leader will retry it",
+                "a revocation failed, and the other nodes could not be informed; the next leader will retry the "
+                "revocation. No action is needed",
                 key=key,
                 error=str(lost),
             )
