@@ -256,7 +256,7 @@ groups:
           severity: warning
         annotations:
           summary: "Vault was restored from a snapshot"
-          description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Delete the certificates and revoke the tokens that have reappeared, because they are in use again. Renew certificates that reverted to an older version, and request lost certificates again."
+          description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renew certificates that reverted to an older version, and request lost certificates again."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#storage-was-restored-from-a-snapshot'
 
       # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with -backup.interval.
@@ -416,7 +416,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} no longer offers a profile that {{ $value }} certificates use"
-          description: "These certificates can't be renewed. Edit the affected certificates, and choose a profile that the CA still offers."
+          description: "These certificates can't be renewed. Some certificates request a certificate profile that the CA no longer offers. Edit the affected certificates, and choose a profile that the CA still offers."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#the-ca-no-longer-offers-a-certificate-profile'
 
       # The renewal windows of ordinary renewals don't move.
