@@ -226,7 +226,7 @@ async def replace_the_token(house: House, client: str) -> None:
     async with house.cluster.nodes[0].anonymous(**AS_ADMINISTRATOR) as api:
         (await api.delete(f"/api/v1/token/{eab['kid']}")).raise_for_status()
     after = attrs.evolve(before, eab=house.eab)
-    with pytest.raises(AssertionError, match=r"have\s+the\s+client\s+forget"):
+    with pytest.raises(AssertionError, match=r"saved\s+account\s+and\s+register\s+again"):
         await ask(after)
     shutil.rmtree(after.folder / client / "accounts")
     await ask(after)
@@ -270,7 +270,7 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
 
         with case("each client shows why it is refused"):
             for ask in (house.certbot, house.lego):
-                with pytest.raises(AssertionError, match=r"may\s+not\s+have\s+www\.example\.org"):
+                with pytest.raises(AssertionError, match=r"may\s+not\s+request\s+www\.example\.org"):
                     await ask("www.example.org")
 
         with case("a client whose token has ended registers with another once it has forgotten its account"):
