@@ -373,7 +373,10 @@ def _say(places: AgentPlaces, earlier: Sequence[KeptSetUp], *, is_free: bool) ->
             f"{places.certificates()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
         )
     if earlier:
-        print(f"To also undo the earlier setup for {earlier[0].facts.name}, run this command again.")
+        print(
+            "Only the most recent setup was undone. This host is still set up for the certificate "
+            f"{earlier[0].facts.name}. To undo that setup too, run this command again."
+        )
 
 
 def _remove_package(places: AgentPlaces) -> None:

@@ -209,7 +209,7 @@ class StepRunner:
         if step.spared:
             _log.warning(
                 "old certificate replaced, but not revoked, because it may still be in use; it stays valid until it "
-                "expires, unless you revoke it",
+                "expires. No action is needed unless its key is compromised; in that case, revoke it in the web UI",
                 certificate=step.identity,
                 reason=step.spared,
             )

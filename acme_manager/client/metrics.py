@@ -112,7 +112,9 @@ class ClientMetrics:
         )
         self.config_error = gauge("certificate_config_error", "1 while the configuration file can't be used")
         self.config_objections = gauge(
-            "client_config_objections", "Number of settings in the agent's configuration that -config-check rejects"
+            "client_config_objections",
+            "Number of invalid settings in the agent's configuration; the agent keeps running, and -config-check "
+            "lists them",
         )
         self.role = gauge(
             "client_role", "Mode of the agent: 1 in full mode (it requests certificates), 2 in pull-only mode"

@@ -72,9 +72,11 @@ class Form(Mapping[str, str]):
         """Read `application/x-www-form-urlencoded`. Raises FormRefused."""
         try:
             pairs = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=_MOST_FIELDS, errors="strict")
+        except UnicodeDecodeError as error:
+            raise FormRefused("the submitted form is not valid UTF-8: reload the page and try again") from error
         except ValueError as error:
             raise FormRefused(
-                "the form is not UTF-8, or has too many fields: reload the page, and select fewer items"
+                f"the submitted form has more than {_MOST_FIELDS} fields: select fewer items and try again"
             ) from error
         found: dict[str, tuple[str, ...]] = {}
         complaints: dict[str, Complaint] = {}

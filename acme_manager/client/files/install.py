@@ -97,7 +97,8 @@ def check_together(certificate: str, chain: str, key: str) -> None:
         except (ValueError, TypeError, InvalidSignature) as error:
             raise InstallRefused(
                 f"the chain is broken: {issued.subject.rfc4514_string() or 'the certificate'} is not signed by "
-                f"{issuer.subject.rfc4514_string()}"
+                f"{issuer.subject.rfc4514_string()}, the next certificate in the chain that the server sent. Renew "
+                "the certificate on the server to get a new chain"
             ) from error
 
 

@@ -125,8 +125,8 @@ class HostCodes:
             return token, bearer
         if present.username != certificate.owner:
             raise Conflict(
-                f"this host's agent uses a token of the owner '{present.username}', but the certificate belongs to "
-                f"'{certificate.owner}', and an agent can have only one owner. Use a certificate of "
+                f"the certificate is owned by '{certificate.owner}', but this host's agent is enrolled for "
+                f"'{present.username}', and an agent can have only one owner. Choose a certificate owned by "
                 f"'{present.username}'"
             )
         reads = Scope.READ in present.scope

@@ -154,8 +154,8 @@ class Tokens:
         """Raise Conflict if a new secret with the token's expiry date would be useless."""
         if has_expired(token, self._clock.now()):
             raise Conflict(
-                f"token '{token.id}' has expired, and a new secret would keep that expiry date. Replace the token "
-                "with a new 'duration': use PUT /api/v1/token, or the Tokens page"
+                f"token '{token.id}' has expired, and rotating its secret would not extend it. To make it valid "
+                "again, select Replace on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
             )
 
     def _creator(self, name: str) -> str:
