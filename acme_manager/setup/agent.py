@@ -95,7 +95,9 @@ class AgentPlaces:
             variables = dotenv.read(self.defaults, literal=True) if self.defaults.exists() else {}
             words = shlex.split(variables.get(FLAGS, ""))
         except ValueError as error:
-            raise Conflict(f"{self.defaults} can't be read: {error}. Fix it, and run this command again") from None
+            raise Conflict(
+                f"{self.defaults} can't be read: {error}. Fix the file, and run this command again"
+            ) from None
         flags: list[tuple[str, list[str]]] = []
         for word in words:
             if word.startswith("-") or not flags:
@@ -131,7 +133,8 @@ class AgentPlaces:
         found = paths_for(server, entry, f"{self.certificates()}/")
         if odd := next((one for one in found if not _PLAIN.fullmatch(one)), ""):
             raise Conflict(
-                f"the file name {odd!r} is unsafe for a web server. Request a certificate with a simpler name"
+                f"the file name {odd!r} is unsafe for a web server configuration, because it contains special "
+                "characters. Request a certificate with a simpler name"
             )
         own = common.certificate_keyfile_ext if common else key
         return [f"{one.removesuffix(key)}{own}" if one.endswith(key) else one for one in found]

@@ -70,7 +70,10 @@ class OtherNode:
     def _ask(self, method: str, path: str) -> bytes:
         response, trouble = self._request(method, path)
         if response is None:
-            raise Unavailable(f"{self.url} can't be reached: {trouble}. Check the address, and that its server runs")
+            raise Unavailable(
+                f"{self.url} can't be reached: {trouble}. Check the address, and that ACME Manager is running on that "
+                "node"
+            )
         if response.is_success:
             return response.content
         detail = (object_in(response.content) or {}).get("detail")

@@ -369,7 +369,7 @@ class TokenReconciler:
         with suppress(StaleVersion):  # the next comparison does it
             await self.base.storage.put(key, token_to_secret(token), expected=version)
             _log.info(
-                "a node with an older release had dropped a token's limit on what it may read; the limit was "
+                "a node with an older release had removed a token's read restriction; the restriction was "
                 "restored. No action is needed",
                 id=token.id,
             )
@@ -402,7 +402,8 @@ class TokenReconciler:
                 await self.base.storage.delete(key)
             except StorageDenied as error:  # the latest one counts in any case
                 _log.warning(
-                    "storage denied deleting a token's previous secret; check the Vault policy",
+                    "storage denied deleting a token's previous secret; check the Vault policy, which must allow the "
+                    "server to delete token secrets",
                     key=key,
                     error=str(error),
                 )

@@ -104,7 +104,8 @@ class Notifier:
                 await self._address(one)
             except MessageFailed as error:
                 _log.warning(
-                    "a notification receiver gets nothing, because its URL can't be read; check common.notifications",
+                    "notifications can't be sent to this receiver, because its URL can't be read; check "
+                    "common.notifications",
                     receiver=one.name,
                     error=str(error),
                 )
@@ -135,7 +136,12 @@ class Notifier:
             failures = self.last[name].failures + 1 if name in self.last else 1
             self.last[name] = Sending(self.clock.now(), message.title, str(error), failures)
             self.failed.labels(name).inc()
-            _log.error("notification not sent; it will be retried", **about, error=str(error), row="messages")
+            _log.error(
+                "notification not sent; it will be retried. If this persists, fix the cause shown in the error field",
+                **about,
+                error=str(error),
+                row="messages",
+            )
             return Outcome(reached=False, refused=error.refused, unsure=error.unsure)
         warning = in_words(report.failed.values())
         if report.failed:

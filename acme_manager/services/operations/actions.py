@@ -231,10 +231,12 @@ class Operations:
         }
         for what, format in new.items():
             if format and self.base.ring.format() < format:
-                raise Conflict(f"{what} has to wait until every node runs this version: upgrade the other nodes")
+                raise Conflict(
+                    f"{what} has to wait until every node runs this version of ACME Manager: upgrade the other nodes"
+                )
         if self.base.ring.format() == formats.FIRST and len(msgspec.json.encode(wanted)) > ENTRY // 2:
             raise Conflict(
-                "a selection of this size has to wait until every node runs this version:"
+                "a selection of this size has to wait until every node runs this version of ACME Manager:"
                 " upgrade the other nodes, or split the selection into several operations"
             )
 
@@ -348,8 +350,8 @@ def _meant(owners: tuple[str, ...], known: AbstractSet[str]) -> tuple[str, ...]:
         return owners
     if len(spared) < len(owners) or not spared < known:
         raise InvalidRequest(
-            "'!NAME' excludes an owner: NAME must own certificates, at least one owner must remain,"
-            " and exclusions can't be combined with plain owner names",
+            "invalid 'owners' parameter. '!NAME' excludes an owner: NAME must own certificates, at least one owner "
+            "must remain, and exclusions can't be combined with plain owner names",
             "owners",
         )
     return tuple(sorted(known - spared))
@@ -504,7 +506,7 @@ class QuickChanges:
                 raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred")
             if self.base.state.disclosed(one):
                 raise InvalidRequest(
-                    "the certificate's private key was exposed: replace the key first, then transfer it"
+                    "the certificate's private key was exposed: replace the key first, then transfer the certificate"
                 )
             self.base.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
             if not params.preview:
@@ -548,7 +550,10 @@ class QuickChanges:
             moved = replace(present, owner=to, updated_at=at, others="")
             there, version = await store.read_version(new)
             if there is not None and not {*serials_of(there.certificate)} & {*serials_of(present)}:
-                raise Conflict(f"a different certificate {new.key} already exists: delete one of the two first")
+                raise Conflict(
+                    f"a different certificate {new.key} already exists: delete one of the two certificates, then "
+                    "repeat the transfer"
+                )
             if there is None or there.certificate.issued_at < present.issued_at:
                 await orders.revocations.hand_over(id, to, serials_of(moved))
                 await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)

@@ -76,7 +76,7 @@ class Emergencies:
         waiting = [certificate for certificate in certificates if certificate.csr]
         if waiting and reason is not Reason.keyCompromise and self.base.ring.format() < formats.KEY_REPLACEMENTS:
             raise Conflict(
-                "until every node runs this version, a host's key can be replaced only with the reason"
+                "until every node runs this version of ACME Manager, a host's key can be replaced only with the reason"
                 " 'keyCompromise': choose that reason, or upgrade the other nodes"
             )
         operation = await self.operations.start_emergency(wanted, first)
@@ -94,7 +94,7 @@ class Emergencies:
     ) -> Operation:
         if self.base.ring.format() < formats.CALM_OPERATIONS:  # older nodes would select all of the owner's
             raise Conflict(
-                "this action has to wait until every node runs this version: upgrade the other nodes,"
+                "this action has to wait until every node runs this version of ACME Manager: upgrade the other nodes,"
                 " or use a bulk operation instead"
             )
         now = milliseconds(self.base.clock.now())

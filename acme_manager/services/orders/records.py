@@ -163,7 +163,8 @@ class OrderRecords:
         except StorageDenied as error:  # these versions go with the record, once the order is finished
             _log.warning(
                 "a private key was pasted into a certificate request, and storage denied deleting the saved "
-                "copies; they are removed when the order finishes. Treat the key as exposed and replace it",
+                "copies; they are removed when the order finishes. Treat the pasted key as exposed, and replace "
+                "every certificate that uses it",
                 key=key,
                 error=str(error),
             )
@@ -249,8 +250,9 @@ class Spool:
             replace_text(path.with_suffix(_ORDER), order)  # last, so that it never goes with an older copy
         except OSError as error:
             _log.warning(
-                "the issued certificate could not be backed up to disk while storage is unavailable; after a restart, "
-                "it must be downloaded from the CA again. Check the free space and permissions of the directory",
+                "the issued certificate could not be backed up to disk while storage is unavailable; if this node "
+                "restarts, the certificate must be downloaded from the CA again. Check the free space and "
+                "permissions of the directory",
                 key=id.key,
                 path=str(path),
                 error=str(error),

@@ -135,7 +135,10 @@ class PrivateCas:
         ca = self.get(issuer)
         certificate = next(certificates_in(pem), None)
         if certificate is None:
-            raise InvalidRequest("'certificate' must be a certificate in PEM", "certificate")
+            raise InvalidRequest(
+                "'certificate' must be a certificate in PEM format, starting with -----BEGIN CERTIFICATE-----",
+                "certificate",
+            )
         published = await ca.published()
         _refuse_ca(published, certificate.serial_number, "certificate")
         if published.issuer_of(certificate) is None:
@@ -239,7 +242,10 @@ class PrivateCas:
         ca = self.get(issuer)
         if not ca.built_in:
             command = f"vault write {ca.path}/root/rotate/internal"
-            raise Conflict(f"issuer '{issuer}' uses your own PKI engine. Create the root there: {command}")
+            raise Conflict(
+                f"issuer '{issuer}' uses your own PKI engine in Vault, whose roots ACME Manager does not manage. "
+                f"Create the root there: {command}"
+            )
         await self._base.ring.confirm()
         await add_root(self._base)
         await self._publish_roots(ca)
@@ -284,7 +290,10 @@ class PrivateCas:
         newest = newest_root(bundle or "")
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
         if newest == root.certificate or not any(is_issued_by(signer, newest) for signer in intermediates):
-            raise Conflict(f"the private CA can't issue certificates without {root.name}. Create a new root first")
+            raise Conflict(
+                f"the private CA can't issue certificates without {root.name}. Create a new root first, then retire "
+                "the old root"
+            )
 
     async def _require_unused(self, ca: EngineCa, published: Published, root: Authority) -> None:
         """Raise Conflict if hosts would refuse a current certificate. If any is under an old root, the oldest are."""

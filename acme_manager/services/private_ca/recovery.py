@@ -176,7 +176,12 @@ class Recovery:
             lost = {serial: entries[serial] for serial in missing - expired}
             if lost:
                 await self._revoke_lost(signer, lost, stored)
-                _log.info("revocations restored from an agent's CRL", ca=signer.name, count=len(lost))
+                _log.info(
+                    "revocations restored from an agent's CRL; they were missing from the private CA's CRL. No "
+                    "action is needed",
+                    ca=signer.name,
+                    count=len(lost),
+                )
             return RestoredRevocations(droppable=expired, restored=len(lost))
 
     async def _stored_in_engine(self, serials: Collection[int]) -> list[x509.Certificate]:

@@ -238,7 +238,7 @@ class AriPolling:
         before = known.of(leaf).ari if known else None
         if before is not None and before != ari:
             _log.info(
-                "the CA changed its suggested renewal window (ARI)",
+                "the CA changed its suggested renewal window (ARI). No action is needed",
                 key=key,
                 start=ari.start,
                 end=ari.end,

@@ -207,8 +207,8 @@ class Sightings:
         if certificate.protected_by:
             teams = ", ".join(f"'{team}'" for team in certificate.protected_by)
             raise InvalidRequest(
-                f"the certificate has a name that is protected by {teams}: ask that team or an administrator to "
-                "ignore the certificate",
+                f"the certificate has a domain name that is protected by {teams}: ask that team or an administrator to "
+                "mark the certificate as ignored",
                 "why",
             )
         if certificate.partly:
@@ -219,12 +219,13 @@ class Sightings:
             )
         if not why or until <= self._now():
             raise InvalidRequest(
-                "to ignore a certificate, give a reason and a date in the future", "until" if why else "why"
+                "to ignore a certificate, give a reason and a date in the future until which to ignore it",
+                "until" if why else "why",
             )
         if len(self._left) >= _MOST_LEFT:
             raise InvalidRequest(
-                f"the limit of {_MOST_LEFT} ignored certificates is reached: wait until one of these exceptions "
-                "expires",
+                f"the limit of {_MOST_LEFT} ignored certificates is reached: wait until the ignore period of one of "
+                "them expires",
                 "why",
             )
         self._left.entries.put(certificate.about.subject, Left(why=why, by=by, until=until))

@@ -122,7 +122,7 @@ def _with_certificate(site: _Site, new_lines: str, new_file: str, reviewed: Sequ
 def _module() -> str:
     if found("a2enflag"):
         way = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
-        raise WebServerRefused(f"Apache has no TLS yet: run `{way}` as root, then the install command again")
+        raise WebServerRefused(f"Apache has no TLS yet: run `{way}` as root, then run the install command again")
     if not found("a2enmod"):
         raise WebServerRefused(
             "Apache has no TLS yet: install mod_ssl, restart httpd, and run the install command again"

@@ -180,7 +180,8 @@ class _Care:
         known = await self.node.peers().look(others) if others else {}
         if lacking := [host for host, peer in known.items() if peer.authority != wanted]:
             _log.info(
-                "storage secret rotation is waiting for nodes that still use the old secret",
+                "storage secret rotation is waiting for nodes that still use the old secret. Configure those nodes "
+                "with the same secrets as this node, and restart them one at a time",
                 waiting_for=listed(lacking),
             )
             return
@@ -283,7 +284,10 @@ async def create(node: StorageNode) -> Sequence[str]:
     """Have the server create the storage, wait for that, and return the members that are missing. Raises Conflict."""
     assert node.place is not None
     if node.folder.completed is not None:
-        raise Conflict("this node has storage already, so there is nothing to create")
+        raise Conflict(
+            "this node has storage already, so there is nothing to create. To see its state, run "
+            "`acme-manager-server storage status`"
+        )
     place, peers = node.place, await node.peers().look()
     missing = [member for member, peer in peers.items() if peer.holds is Holds.UNKNOWN]
     if reason := why_wait(place.host, place.members, peers, missing):
@@ -452,7 +456,9 @@ async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
         async with node.keeper(node.keys) as keeper:
             url = (await keeper.call("GET", "sys/leader")).get("leader_address")
     except (NoResponse, ErrorResponse) as error:
-        raise EmbeddedStorageFailed(f"the storage cluster is unavailable: {error}") from error
+        raise EmbeddedStorageFailed(
+            f"the storage cluster is unavailable: {error}. See `acme-manager-server storage status`"
+        ) from error
     if not url:
         raise EmbeddedStorageFailed("the storage cluster has no active node; see `acme-manager-server storage status`")
     began = trio.current_time()

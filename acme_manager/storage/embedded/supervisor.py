@@ -282,8 +282,8 @@ async def open_embedded(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIte
             await supervisor.usable.wait()
         if not supervisor.usable.is_set():
             _log.warning(
-                "embedded storage is not ready yet; the server starts and keeps waiting for it. If this persists, "
-                "run 'acme-manager-server storage status'"
+                "embedded storage is not ready yet; the server starts anyway and waits for storage in the "
+                "background. If this persists, run 'acme-manager-server storage status'"
             )
         yield supervisor
 
