@@ -251,10 +251,12 @@ class Sources:
             return
         for name, unset in file.unset:
             what = f"refers to ${unset}, which is not defined earlier in the file and expands to nothing"
-            yield Complaint(name, f"{what}: write \\$ for a literal $")
+            yield Complaint(name, f"{what}. If the $ is part of the value, write it as \\$")
         for name, value in file.items():
             if in_curly_quotes(value):
-                yield Complaint(name, "is in typographic quotes, which become part of the value: use ' or \"")
+                yield Complaint(
+                    name, "is in typographic quotes, which become part of the value: replace them with straight quotes"
+                )
 
 
 # Rules that involve several values. They check the contents of the file, not the parsed result, so that one wrong value

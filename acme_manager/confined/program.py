@@ -64,11 +64,11 @@ def open_program(path: Path) -> io.BufferedReader:
     try:
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode):
-            raise ProgramRefused(f"{path} is not a regular file")
+            raise ProgramRefused(f"{path} is not a regular file; configure the path of an executable file")
         if not found.st_mode & 0o111:
             raise ProgramRefused(f"{path} is not executable (chmod +x)")
         if found.st_size > _LARGEST:
-            raise ProgramRefused(f"{path} is larger than {_LARGEST >> 20} MiB")
+            raise ProgramRefused(f"{path} is larger than {_LARGEST >> 20} MiB, the limit for external programs")
         return os.fdopen(descriptor, "rb")
     except BaseException:
         os.close(descriptor)
@@ -131,7 +131,9 @@ def _copy(program: Program, copy: Path) -> str:
             digest.update(chunk)
             copied += target.write(chunk)
             if copied > _LARGEST:  # the file may grow while it is read
-                raise ProgramRefused(f"{program.path} is larger than {_LARGEST >> 20} MiB")
+                raise ProgramRefused(
+                    f"{program.path} is larger than {_LARGEST >> 20} MiB, the limit for external programs"
+                )
     if not copied:
         raise ProgramRefused(f"{program.path} is empty")
     return digest.hexdigest()
@@ -157,4 +159,7 @@ def _see_that_it_starts(path: Path, head: bytes) -> None:
     words = line[2:].split(maxsplit=1)
     if not words or not os.access(words[0], os.X_OK):
         named = words[0].decode(errors="replace") if words else ""
-        raise ProgramRefused(f"{path} can't be run: its first line names the interpreter '{named}', which is missing")
+        raise ProgramRefused(
+            f"{path} can't be run: its first line names the interpreter '{named}', which is missing"
+            "; install the interpreter, or correct that line"
+        )

@@ -106,7 +106,9 @@ def _make(wanted: str) -> Path:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         present = {one.name for one in path.iterdir()}
     except OSError as error:
-        raise DevFailed(f"-dev.data: {path} can't be used as a folder: {error.strerror}") from error
+        raise DevFailed(
+            f"-dev.data: {path} can't be used as a folder: {error.strerror}; specify a folder that you can write to"
+        ) from error
     if present - {_NEW_DISK} and not present & {_LOCK, _STATE}:  # a copy may lack one of them
         raise DevFailed(f"-dev.data: {path} contains other files; specify a new or empty folder")
     return path

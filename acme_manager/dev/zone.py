@@ -184,7 +184,9 @@ async def _bind(wished: int) -> tuple[trio.socket.SocketType, trio.SocketListene
             udp.close()
         else:
             return udp, listener
-    raise DevFailed(f"no port on {HOST} is free for a name server on both UDP and TCP")
+    raise DevFailed(
+        f"can't start the development name server: found no port on {HOST} that is free for both UDP and TCP; try again"
+    )
 
 
 async def _serve_udp(udp: trio.socket.SocketType, zones: Zones) -> None:

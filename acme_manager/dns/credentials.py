@@ -119,7 +119,10 @@ class Secrets:
             return await trio.to_thread.run_sync(_content, source, where)
         secret = await self._secret(source.path, where)
         if source.field not in secret:
-            raise DnsFailed(f"{where}: the secret has no such field", cause="credentials")
+            raise DnsFailed(
+                f"{where}: the secret has no such field; add the field in Vault, or correct its name in config.yml",
+                cause="credentials",
+            )
         return _text(secret[source.field], where)
 
     async def _secret(self, path: str, where: str) -> Mapping[str, object]:
@@ -133,7 +136,10 @@ class Secrets:
         except Unavailable as error:
             raise DnsFailed(f"{where}: {error}", cause="unavailable") from error
         if found is None:
-            raise DnsFailed(f"{where}: the secret does not exist", cause="credentials")
+            raise DnsFailed(
+                f"{where}: the secret does not exist; create it in Vault, or correct its path in config.yml",
+                cause="credentials",
+            )
         self._read.put(path, found)
         return found
 
@@ -150,7 +156,7 @@ def _text(value: object, where: str) -> str:
         return value
     if isinstance(value, int) and not isinstance(value, bool):
         return str(value)
-    raise DnsFailed(f"{where}: the value must be a string", cause="credentials")
+    raise DnsFailed(f"{where}: the value must be a string; correct the secret in Vault", cause="credentials")
 
 
 class Use(msgspec.Struct, frozen=True):

@@ -308,7 +308,8 @@ class PluginProvider(msgspec.Struct, frozen=True, kw_only=True):
             if self.sweeps and self.is_needed(name):
                 raise DnsFailed(
                     f"the TXT record {name} was not removed yet: another order uses the same name, and "
-                    f"{self.plugin.name} might remove its record as well"
+                    f"plugin '{self.plugin.name}' might also remove that order's record. If the record remains in "
+                    "DNS after both orders have finished, delete it manually"
                 )
             if not (self.sessions and await self.sessions.remove((name, value), self.plugin.timeout)):
                 await self._run(self.plugin, change)

@@ -308,7 +308,8 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
         others = [
             Complaint(
                 name,
-                f"is supported only by lego, not by lexicon; remove the variable, or add lego: {how_to_add('lego')}",
+                f"is supported only by lego, but this DNS provider uses the lexicon library; "
+                f"remove the variable, or add lego: {how_to_add('lego')}",
             )
             for name in sorted(own_variables(lego, environ))
             if name.removesuffix("_FILE") not in mine and name not in mine and not name.endswith(COMMON)

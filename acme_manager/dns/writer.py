@@ -173,7 +173,11 @@ class RecordWriter:
         """Return the record as it is written if the provider can't write at its own name. Raises DnsFailed."""
         name = record.elsewhere
         choice = self._choose(name)
-        _log.info("writing the TXT record at the target of a wildcard CNAME record", name=record.name, target=name)
+        _log.info(
+            "the challenge name matches a wildcard CNAME record; writing the TXT record at the CNAME's target",
+            name=record.name,
+            target=name,
+        )
         return attrs.evolve(record, provider=choice.provider, credentials=choice.credentials, name=name, elsewhere="")
 
     async def _change(
@@ -293,7 +297,9 @@ class DnsPace:
             again_at = trio.current_time() + max(pause, refusal.retry_after or 0.0)
             if refusal.cause != _PASSING or again_at >= self._end_of(began, patience):
                 raise refusal
-            _log.info("DNS provider rejected a change; retrying", error=str(refusal), pause=pause)
+            _log.info(
+                "DNS provider rejected a TXT record change; retrying automatically", error=str(refusal), pause=pause
+            )
             await trio.sleep_until(again_at)
 
     def closed(self, until: float) -> DnsFailed | None:

@@ -176,7 +176,8 @@ def pkcs12_of(stored: StoredCertificate, password: str, *, old: bool = False) ->
     if not stored.private_key:
         raise InvalidRequest(
             "no PKCS#12 file is available, because the server does not have the private key of a certificate that "
-            "was requested with a CSR. Create the file on the host that has the key"
+            "was requested with a CSR. Create the file on the host that has the private key, "
+            "for example with 'openssl pkcs12 -export'"
         )
     if not 0 < len(password) <= _LONGEST_PASSWORD:
         raise InvalidRequest(f"'password' must have 1 to {_LONGEST_PASSWORD} characters", "password")

@@ -354,11 +354,14 @@ def check_selector(selector: Selector) -> None:
         raise InvalidRequest("'all' selects everything: remove either 'all' or the other selectors", "all")
     lists = {name: value for name, value in attrs.asdict(selector, recurse=False).items() if isinstance(value, tuple)}
     if where := next((name for name, texts in lists.items() if not all(map(str.strip, texts))), ""):
-        raise InvalidRequest(f"'{where}' has an empty value, which could select too much: remove that value", where)
+        raise InvalidRequest(
+            f"'{where}' has an empty value, which could match unintended certificates: remove the empty value", where
+        )
     size = sum(sum(map(size_of, one)) for one in lists.values())
     if size > SELECTION_TEXT:
         raise InvalidRequest(
-            f"the selection has {size} bytes; at most {SELECTION_TEXT} are allowed: split it into several operations"
+            f"the certificate selection is too long ({size} bytes; at most {SELECTION_TEXT} are allowed): "
+            "split it into several operations"
         )
     check_effort(selector.names, "names")
 

@@ -137,7 +137,9 @@ def findings_in(content: PkiFile, now: datetime, file: str = "") -> Findings:
         )
     if not leaves:
         raise InvalidRequest(
-            "the file contains only certificates that have expired, which discovery does not list", "text"
+            "the file contains only certificates that have expired, which discovery does not list"
+            ": import certificates that are still valid",
+            "text",
         )
     scan = any(one.place for one in leaves)
     found = (
@@ -161,7 +163,11 @@ def read_findings(told: Findings, owner: str, now: int, reporter: str = "") -> M
         where = f"found/{index}/certificate"
         leaf = next(certificates_in(one.certificate), None)
         if leaf is None:
-            raise InvalidRequest(f"'{where}' is not a certificate in PEM", where)
+            raise InvalidRequest(
+                f"'{where}' is not a certificate in PEM format: "
+                "send the text from BEGIN CERTIFICATE to END CERTIFICATE",
+                where,
+            )
         sighting = Sighting(
             **facts_of(leaf),
             since=now,

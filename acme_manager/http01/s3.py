@@ -156,7 +156,9 @@ def _variable(environ: Mapping[str, str], name: str) -> str:
     try:
         return (environ.get(name) or (read_value(path) if path else "")).strip()
     except ValueError as error:
-        raise ChallengeFailed(f"the file in {name}_FILE can't be read: {error}") from None
+        raise ChallengeFailed(
+            f"the file in {name}_FILE can't be read: {error}; check the path in that variable"
+        ) from None
 
 
 @lru_cache(maxsize=8)

@@ -282,7 +282,7 @@ class AcmeClient:
             return messages.Directory.from_json(document | {"meta": document.get("meta") or {}})
         except (DeserializationError, TypeError, AttributeError) as error:
             raise IssuerUnavailable(
-                f"issuer '{self.issuer}': the CA's ACME directory can't be read: {error}"
+                f"issuer '{self.issuer}': the CA's ACME directory can't be read: {error}; check the issuer's ca_dir_url"
             ) from error
 
 

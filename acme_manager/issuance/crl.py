@@ -49,7 +49,9 @@ async def fetch_crl(
         except httpx.HTTPError as error:
             raise unreachable(config.name, "GET", url, error) from error
         except trio.TooSlowError:
-            raise IssuerUnavailable(f"{where}: the CRL download took more than {_PATIENCE:g} s") from None
+            raise IssuerUnavailable(
+                f"{where}: the CRL download took more than {_PATIENCE:g} s; check the network path to that URL"
+            ) from None
     if response.status_code != httpx.codes.OK or body is None:
         told = (
             f"the CRL has more than {LARGEST} bytes"

@@ -149,7 +149,8 @@ class AcmeIssuer(PacedIssuer):
                 return await revoke(there, leaf, reason, earlier)
             except AcmeManagerError as error:  # that CA may have closed
                 _log.info(
-                    "revocation with an earlier ACME account of this issuer also failed",
+                    "can't revoke the certificate with an earlier ACME account of this issuer either. No action is "
+                    "needed unless the revocation as a whole fails",
                     account=earlier.url,
                     error=str(error),
                 )

@@ -122,7 +122,8 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                     raise
                 # If the refusal has another reason, the CA also refuses the order without `replaces`.
                 _log.info(
-                    "the CA rejected the order as an ARI replacement; ordering again without 'replaces'",
+                    "the CA rejected an order that names the previous certificate (ARI 'replaces' field); "
+                    "ordering again without 'replaces'. No action is needed",
                     issuer=self.config.name,
                     reason=str(error),
                 )
@@ -156,7 +157,8 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
             raise self._failed(told, "badCSR")
         if known is ClientAuth.LEFT_OUT:
             _log.info(
-                "the CA will issue the certificate without the clientAuth usage that the CSR requests",
+                "the CA will issue the certificate without the clientAuth usage that the CSR requests"
+                ". No action is needed unless the certificate is used for TLS client authentication",
                 issuer=self.config.name,
             )
 
@@ -479,6 +481,7 @@ class OrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         except ValueError as error:
             raise IssuerUnavailable(
                 f"issuer '{self.client.issuer}': the certificate from the CA can't be read: {error}"
+                "; if this persists, contact the CA's operator"
             ) from error
 
     def _order(self, answer: CaResponse, url: str) -> CaOrder:

@@ -277,7 +277,10 @@ def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> http
     try:
         parsed = parse_url(url)
     except (httpx.InvalidURL, TypeError) as error:
-        raise IssuanceFailed(f"issuer '{issuer}': '{url}' is not a URL: {error}") from error
+        raise IssuanceFailed(
+            f"issuer '{issuer}': '{url}' is not a URL: {error}"
+            "; check ca_dir_url and the URLs in the CA's ACME directory"
+        ) from error
     plain_allowed = directory is None or directory.scheme == "http"
     plain = parsed.scheme == "http" and plain_allowed and is_loopback(parsed.host)
     if not parsed.host or not (parsed.scheme == "https" or plain):

@@ -92,7 +92,10 @@ class PkiIssuer(PacedIssuer):
     ) -> bool:
         leaf = self._leaf(certificate)
         if private_key and not _is_key_of(leaf, private_key):
-            raise IssuanceFailed(f"issuer '{self.config.name}': the private key does not belong to the certificate")
+            raise IssuanceFailed(
+                f"issuer '{self.config.name}': the private key does not belong to the certificate, "
+                "so the certificate was not revoked; provide the matching key"
+            )
         return await self.ca.revoke(leaf)
 
     @override

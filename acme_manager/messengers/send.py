@@ -123,7 +123,11 @@ async def send_by_apprise(
             env=passed,
         )
     if limit.cancelled_caught:
-        raise MessageFailed(f"the notification service did not respond within {_PATIENCE:g} s", unsure=True)
+        raise MessageFailed(
+            f"the notification service did not respond within {_PATIENCE:g} s"
+            "; check that this server can reach the service",
+            unsure=True,
+        )
     if done.returncode:
         last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise MessageFailed(masked(f"the notification library Apprise failed: {last or done.returncode}", url))

@@ -223,11 +223,24 @@ async def test_a_secret_is_read_again_after_five_seconds(autojump_clock: MockClo
 @pytest.mark.parametrize(
     ("more", "message"),
     [
-        ({"env_from": {"A": SecretSource("gone", "f")}}, "A from vault:gone#f: the secret does not exist"),
-        ({"env_from": {"A": SecretSource("dns/corp", "f")}}, "A from vault:dns/corp#f: the secret has no such field"),
-        ({"env_from": {"A": SecretSource("dns/corp", "odd")}}, "A from vault:dns/corp#odd: the value must be a string"),
-        ({"vault": "dns/corp"}, "vault:dns/corp#odd: the value must be a string"),
-        ({"vault": "gone"}, "vault:gone: the secret does not exist"),
+        (
+            {"env_from": {"A": SecretSource("gone", "f")}},
+            "A from vault:gone#f: the secret does not exist; create it in Vault, or correct its path in config.yml",
+        ),
+        (
+            {"env_from": {"A": SecretSource("dns/corp", "f")}},
+            "A from vault:dns/corp#f: the secret has no such field"
+            "; add the field in Vault, or correct its name in config.yml",
+        ),
+        (
+            {"env_from": {"A": SecretSource("dns/corp", "odd")}},
+            "A from vault:dns/corp#odd: the value must be a string; correct the secret in Vault",
+        ),
+        ({"vault": "dns/corp"}, "vault:dns/corp#odd: the value must be a string; correct the secret in Vault"),
+        (
+            {"vault": "gone"},
+            "vault:gone: the secret does not exist; create it in Vault, or correct its path in config.yml",
+        ),
     ],
 )
 async def test_an_error_names_set_variable_and_place_and_no_value(more: dict[str, Any], message: str) -> None:
