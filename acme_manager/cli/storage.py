@@ -143,8 +143,8 @@ async def _reset(config: Config, flags: Flags) -> int:
         if not await administration.others_work(node):
             raise Conflict(
                 "reset refused: this node may have the only copy of the data, because the other nodes have no working "
-                f"storage. Start them, and follow the advice of `{PROGRAM} status` there. To discard all data "
-                f"instead, move the contents of {path} away on every node"
+                f"storage. Start the other nodes, run `{PROGRAM} status` on each, and follow its advice. To discard "
+                f"all data instead, move the contents of {path} away on every node"
             )
         kept = folder.set_aside(completed)
         command = HostCommand("storage reset", "storage.reset", str(kept))

@@ -47,8 +47,8 @@ async def fetch_script(runner: Runner) -> str:
     access = await trio.to_thread.run_sync(runner.access, common)
     if not access.verified:
         raise UpgradeRefused(
-            "upgrade refused because the server is unverified: replace -client.tls-skip-verify with "
-            "-client.tls-pinned-key or -client.tls-ca-file"
+            "upgrade refused because the server is unverified (its TLS certificate is not checked): replace "
+            "-client.tls-skip-verify with -client.tls-pinned-key or -client.tls-ca-file"
         )
     for url in map(urlsplit, access.urls):
         if url.scheme != "https" and not is_loopback(url.hostname or ""):

@@ -292,14 +292,14 @@ def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertific
     if order_from <= now:
         raise InstallRefused(
             f"the certificate has been due for renewal since {order_from:%Y-%m-%d}, so the next run orders a new "
-            "certificate"
+            "certificate instead of importing this one"
         )
     versions = CertificateFiles(common=common, identity=wanted.identity, wanted=wanted)
     certificate = found.certificate + found.chain if wanted.bundle else found.certificate
     installed = versions.installed().certificate
     if installed and not installed.startswith(found.certificate):
         raise InstallRefused(
-            "a different certificate is already installed. To replace it, repeat the import after: "
+            "a different certificate is already installed. To replace it, run this command and then repeat the import: "
             f"rm {quote(str(versions.paths.certificate))}"
         )
     parts = Parts(certificate=certificate, chain=found.chain, key=found.key)

@@ -250,7 +250,10 @@ class StepRunner:
                 "if this host doesn't need the certificate, use a token that has no access to it"
             )
         if step.action is StepKind.RESTORE:
-            _log.info("key not found in the backup, requesting a new certificate", certificate=step.identity)
+            _log.info(
+                "private key not found in the backup, requesting a new certificate with a new key",
+                certificate=step.identity,
+            )
             await self._remake(replace(step, new_key=True))
             return
         await self._replace_with_other_key(step, step.present)
@@ -300,7 +303,8 @@ class StepRunner:
                 "certificate on the server"
             )
         _log.info(
-            "the server has an older version than this host, requesting a new certificate", certificate=step.identity
+            "the server's copy of the certificate is older than the one on this host; requesting a new certificate",
+            certificate=step.identity,
         )
         key = await self._key(replace(step, new_key=False))
         if not stored.certificate.csr or asked_with(key, stored.certificate.csr):
@@ -382,7 +386,10 @@ class StepRunner:
             await self.backup.save(stored, key)
         except AcmeManagerError as error:
             _log.error(
-                "backup to Vault failed, the next run retries", certificate=step.identity, err=str(error), told="undone"
+                "backup to Vault failed, the next run retries. If this repeats, fix the cause in the err field",
+                certificate=step.identity,
+                err=str(error),
+                told="undone",
             )
             self.troubles.append(f"{step.identity} could not be backed up: {error}")
             return False

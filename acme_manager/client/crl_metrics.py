@@ -22,7 +22,7 @@ class CrlMetrics:
         )
         self._warning = Gauge(
             f"{PREFIX}_local_crl_warning_timestamp_seconds",
-            "Unix time from which the expiry of an installed CRL needs attention",
+            "Unix time after which an installed CRL is close to expiry; alert if this time is in the past",
             ["issuer"],
             registry=registry,
         )

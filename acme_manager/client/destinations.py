@@ -168,7 +168,8 @@ async def request_of(program: DestinationProgram, wanted: WantedCertificate) -> 
         parse_csr(csr)
     except InvalidRequest as error:
         raise ProgramFailed(
-            f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}"
+            f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}. Check the "
+            "'csr' field in the output of this destination's program"
         ) from None
     return csr
 

@@ -104,7 +104,9 @@ class ClientFlags:
         "import", "", "Import certificates and keys from this directory, such as /etc/letsencrypt, then exit.", low=1
     )
     password_file: str = flag(
-        "password-file", "", "For -import and report: file with the password of PKCS#12 files and encrypted keys."
+        "password-file",
+        "",
+        "File with the password of the PKCS#12 files and encrypted keys that -import and the report command read.",
     )
     json: bool = flag("json", False, "Print JSON instead of tables.")
     yes: bool = flag(

@@ -68,7 +68,9 @@ class _Opened(Generic[T]):
             if not begun:
                 raise
             _log.error(
-                "the connection to the server or to Vault failed, the agent reconnects when needed", exc_info=error
+                "the connection to the server or to Vault failed, the agent reconnects when needed. No action is "
+                "needed unless this repeats",
+                exc_info=error,
             )
         finally:
             self.ended = True

@@ -97,7 +97,10 @@ class ClientMetrics:
             "local_certificate_rollbacks_total",
             "Rollbacks to a certificate's previous version after post_cmd_run failed",
         )
-        self.installed = counter("local_certificate_installed_total", "Certificate versions installed on this host")
+        self.installed = counter(
+            "local_certificate_installed_total",
+            "Number of times the agent installed a new or renewed certificate on this host",
+        )
         self.steps = counter(
             "local_steps_total",
             "Actions that the agent performed on certificates (create, fetch, delete and others), by result",
@@ -106,11 +109,15 @@ class ClientMetrics:
         )
         self.optional_failures = counter(
             "client_optional_failures_total",
-            "Errors and timeouts in discovery, verification and reporting, which never fail a run",
+            "Errors and timeouts in the agent's optional tasks (discovery, verification, reporting); certificates are "
+            "still installed",
             "task",
             "reason",
         )
-        self.config_error = gauge("certificate_config_error", "1 while the configuration file can't be used")
+        self.config_error = gauge(
+            "certificate_config_error",
+            "1 while the agent can't load its configuration file (the agent's log says why), otherwise 0",
+        )
         self.config_objections = gauge(
             "client_config_objections",
             "Number of invalid settings in the agent's configuration; the agent keeps running, and -config-check "
@@ -129,7 +136,10 @@ class ClientMetrics:
         self.http_requests = gauge(
             "http_requests_in_flight", "Requests to the agent's /metrics endpoint that are in progress"
         )
-        self.last_run = gauge("client_last_run_timestamp_seconds", "Unix time of the last run without problems")
+        self.last_run = gauge(
+            "client_last_run_timestamp_seconds",
+            "Unix time at which the agent last checked all its certificates without an error",
+        )
         self.held_back = gauge(
             "client_deletions_held_back",
             "Certificates that were removed from the configuration, but whose deletion is held back; "
@@ -224,7 +234,7 @@ async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flig
         except (OSError, ValueError, ConfigInvalid) as error:
             _log.error(
                 "the metrics endpoint can't be started and is retried in a few minutes; certificates are installed as "
-                "usual",
+                "usual. Check -server.listen-address and the cause in the err field",
                 address=flags.listen_address,
                 err=str(error),
             )
@@ -305,7 +315,11 @@ class _Server:
         try:
             return 200, generate_latest(self.registry)
         except Exception as error:  # noqa: BLE001 certificates must be looked after, whatever is wrong with a metric
-            _log.error("generating the response for /metrics failed", exc_info=error)
+            _log.error(
+                "generating the response for /metrics failed; certificates are not affected. If this repeats, report "
+                "it as a bug",
+                exc_info=error,
+            )
             return 500, f"the metrics can't be generated; {AGENTS_LOG}\n".encode()
 
 

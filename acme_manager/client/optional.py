@@ -58,6 +58,13 @@ def isolated(task: OptionalTask, metrics: ClientMetrics, timeout_seconds: float)
 def _record_failure(task: OptionalTask, metrics: ClientMetrics, reason: str, **fields: object) -> None:
     metrics.optional_failures.labels(task, reason).inc()
     if task is OptionalTask.VERIFICATION:
-        _log.warning("verification failed, certificates are installed as usual", told="unseen", **fields)
+        _log.warning(
+            "verification failed, certificates are installed as usual. The agent could not check which certificates "
+            "the services use; no action is needed unless this repeats",
+            told="unseen",
+            **fields,
+        )
     else:
-        _log.warning(f"{task} failed, certificates are installed as usual", **fields)
+        _log.warning(
+            f"{task} failed, certificates are installed as usual. No action is needed unless this repeats", **fields
+        )

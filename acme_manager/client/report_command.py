@@ -170,7 +170,11 @@ async def _send_queue(queue: Path, connect: Connect) -> None:
             except FileNotFoundError:  # certspotter runs hooks concurrently, and another hook has sent this file
                 continue
             except (OSError, ValueError) as error:
-                print(f"{file} can't be read, and is skipped: {error}", file=sys.stderr)
+                print(
+                    f"{file} can't be read, and is skipped: {error}. The certificates queued in this file were not "
+                    "reported; fix or delete the file",
+                    file=sys.stderr,
+                )
                 continue
             await _send(manager, entries)
             await file.unlink(missing_ok=True)

@@ -230,7 +230,8 @@ class Runner:
             _log.warning(_CONFIGURATION_WARNING, where=warning.where, err=warning.message)
         for objection in loaded.objections:
             _log.error(
-                "invalid setting in the configuration: the agent keeps running, but -config-check rejects the file",
+                "invalid setting in the configuration: the agent keeps running, but -config-check rejects the file. "
+                "Correct the setting named in the where field",
                 where=objection.where,
                 err=objection.message,
             )
@@ -275,8 +276,8 @@ class Runner:
         self.metrics.clock_ahead.set(situation.now - server)
         if len(situation.clocks) > 1:
             _log.warning(
-                "the clocks of this host and the server differ: check NTP on both. Scheduled deletions wait until "
-                "they are due by both clocks",
+                "the clocks of this host and the server differ: check NTP on both. A scheduled certificate deletion "
+                "waits until both clocks have reached its time",
                 ahead_by=span(situation.now - server) if situation.now > server else f"-{span(server - situation.now)}",
             )
 
@@ -317,7 +318,8 @@ class Runner:
         for one in listed:
             if any(map(_OUTSIDE.search, (one.name or "-", one.issuer, one.domain))):
                 _log.warning(
-                    "certificate from the server ignored, because its name would create files outside certificate_dir",
+                    "certificate from the server ignored, because its name would create files outside certificate_dir. "
+                    "To install it, recreate it on the server with a name that is a plain file name",
                     name=one.id.key,
                 )
             else:

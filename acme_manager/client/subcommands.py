@@ -264,7 +264,10 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         tell(identity, f"{'revoked and ' if revoke else ''}deleted", {})
         for path in files:
             if path.exists():
-                print(f"{path} was not deleted, because this agent did not install it")
+                print(
+                    f"{path} was not deleted, because this agent did not install it. Remove the file manually if "
+                    "nothing uses it"
+                )
         if identity in steps.tools.config.wanted:
             print(
                 f"{self._flags.config_path} still lists {identity}: remove the entry, or the next run requests the "

@@ -225,8 +225,8 @@ class Flags:
     ring_heartbeat_timeout: float = flag(
         "ring.heartbeat-timeout",
         60.0,
-        "Controls when a node that is down stops counting towards the quorum for leader election: after three times "
-        "this duration.",
+        "A node that has been down for three times this duration no longer counts towards the quorum for leader "
+        "election.",
         low=_SOON,
     )
     ring_instance_interface_names: str = flag(
@@ -239,8 +239,8 @@ class Flags:
     ring_force_new_cluster: bool = flag(
         "ring.force-new-cluster",
         False,
-        "Recover from quorum loss: let this node become leader without the other nodes. Use it for one start, and "
-        "only if most nodes are permanently lost.",
+        "Recover from quorum loss: let this node become leader without the other nodes. Use this flag only if most "
+        "nodes are permanently lost, and remove it after one start.",
         common=False,
         own=True,
     )
@@ -266,8 +266,8 @@ class Flags:
     cleanup_cert_expire_days: int = flag(
         "cleanup.cert-expire-days",
         10,
-        "With -cleanup: how many days before its expiry a certificate that a renewal has replaced is revoked and "
-        "deleted from storage. Certificates still in use on a host are kept.",
+        "With -cleanup: revoke and delete an old, already renewed certificate this many days before it expires. "
+        "Certificates still in use on a host are kept.",
         low=0,
         high=36500,
     )
@@ -299,7 +299,7 @@ class Flags:
     backup_interval: float = flag(
         "backup.interval",
         0.0,
-        "For backup: the interval at which you schedule backups, such as 24h. The server raises an alert if the next "
+        "For the backup command: how often your scheduler runs it, such as 24h. The server raises an alert if the next "
         "backup is late. 0: one-time backup.",
         low=0,
         common=False,

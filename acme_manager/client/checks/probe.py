@@ -351,7 +351,9 @@ async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
 
 async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> Leaf:
     if check.protocol == "mysql":  # it has one certificate, and blocks hosts whose handshakes fail
-        raise HandshakeRefused(f"MySQL has only one certificate, so no separate {key_type} certificate is requested")
+        raise HandshakeRefused(
+            f"MySQL has only one certificate, so the agent can't verify a separate {key_type} certificate there"
+        )
     with suppress(trio.BrokenResourceError):
         return await _ask(check, name, partial(shown, protocol=check.spoken, key_type=key_type))
     try:  # the server may offer only TLS 1.3

@@ -130,7 +130,10 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                     mode = secret if one in HOLD_A_KEY else plain
                     files.append(NewFile(public=public, content=make(one, parts, wanted, at), mode=mode))
         except ValueError as error:
-            raise InstallRefused(f"a file in one of the certificate's 'formats' can't be created: {error}") from error
+            raise InstallRefused(
+                f"a file in one of the certificate's 'formats' can't be created: {error}. Check the 'formats' setting "
+                "in the agent's configuration"
+            ) from error
         with changing(paths, folder_mode=common.certificate_dir_perm):  # which waits for others
             if before not in {None, parts.certificate} and self.installed().certificate == parts.certificate:
                 return ()

@@ -85,9 +85,14 @@ def check_together(certificate: str, chain: str, key: str) -> None:
         private = read_private_key(key)
         certificates = x509.load_pem_x509_certificates((certificate + "\n" + chain).encode())
     except ValueError as error:
-        raise InstallRefused(f"key or certificate can't be read: {error}") from error
+        raise InstallRefused(
+            f"key or certificate can't be read: {error}. Both must be in PEM format, and the key must not be encrypted"
+        ) from error
     if spki(private) != spki(certificates[0]):
-        raise InstallRefused("the certificate does not match the key")
+        raise InstallRefused(
+            "the certificate does not match the key, so it was not installed. Provide the private key that belongs to "
+            "this certificate, or request a new certificate"
+        )
     unique = list(dict.fromkeys(certificates))
     for issued, issuer in pairwise(unique):
         if issued is not unique[0] and issued.issuer != issuer.subject:
@@ -150,7 +155,10 @@ def install(paths: Paths, files: Iterable[NewFile], ownership: Ownership, *, fol
         with changing(paths, folder_mode=folder_mode):
             _install(paths, list(files), ownership)
     except LookupError as error:
-        raise InstallRefused(f"the owner or group of the files can't be set: {error}") from error
+        raise InstallRefused(
+            f"the owner or group of the files can't be set: {error}. Check the certificate's 'owner' and 'group' "
+            "settings"
+        ) from error
 
 
 @contextmanager

@@ -34,7 +34,8 @@ def align_stored_copies(paths: Paths) -> None:
         return  # another agent that shares the folder is replacing versions, and aligns them afterwards
     except OSError as error:
         _log.warning(
-            "a stored copy of a key keeps its old access rights: correct its owner and mode, or delete it",
+            "a stored copy of a key keeps its old access rights: give the file in the path field the same owner and "
+            "mode as the current private key file, or delete the copy",
             path=str(error.filename or paths.versions),
             err=error.strerror,
         )

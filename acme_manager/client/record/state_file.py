@@ -113,8 +113,8 @@ async def open_state_file(common: CommonSection, unwritten: list[Change] | None 
         aside = file.with_name(file.name + _ASIDE)
         await trio.to_thread.run_sync(partial(file.replace, aside))
         _log.warning(
-            "the agent's state file is unreadable and was moved aside; certificates that it listed will not be "
-            "deleted automatically",
+            "the agent's state file is unreadable and was moved aside; certificates that it listed will not be deleted "
+            "automatically. Delete any that you no longer need with `acme-manager-client delete`",
             moved_to=str(aside),
             err=str(error),
         )

@@ -264,7 +264,11 @@ class RenewedToken:
         try:
             new = await manager.renew_token()
         except (ManagerUnavailable, ManagerRefused) as error:
-            _log.warning("the API token could not be renewed, the next run retries", err=str(error))
+            _log.warning(
+                "the API token could not be renewed, the next run retries. If this repeats, fix the cause in the err "
+                "field before the token expires",
+                err=str(error),
+            )
             return
         if new != sent:
             self._unsaved[given] = (new,) if sent == given else (new, sent)
@@ -336,7 +340,9 @@ def note_nodes(folder: Path | None, manager: Manager) -> None:
         _log.info("saved the URLs of the cluster's nodes for failover", nodes=manager.nodes)
     except OSError as error:  # the next run tries again
         _log.warning(
-            "the URLs of the cluster's nodes could not be saved for failover, the next run retries", err=str(error)
+            "the URLs of the cluster's nodes could not be saved for failover, the next run retries. If this repeats, "
+            "fix the cause in the err field",
+            err=str(error),
         )
 
 

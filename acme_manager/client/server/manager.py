@@ -133,7 +133,10 @@ class Manager:
             if response.is_success and response.headers.get("Content-Type", "").startswith("text/plain"):
                 return response.text
             trouble = message(response)
-        raise ManagerUnavailable(f"no server has sent the upgrade script: {trouble}")
+        raise ManagerUnavailable(
+            f"no server has sent the upgrade script: {trouble}. Check that the server is reachable, then run the "
+            "upgrade again"
+        )
 
     async def acme_key(self) -> AcmeKey:
         """Return our token's ACME key."""

@@ -81,7 +81,8 @@ class Reporter:
                 )
         except AcmeManagerError as error:  # the next run retries
             _log.warning(
-                "this host's status report could not be sent to the server, the next run retries",
+                "this host's status report could not be sent to the server, the next run retries. No action is needed "
+                "unless this repeats",
                 err=str(error),
                 told="silent",
             )
