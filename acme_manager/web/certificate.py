@@ -105,7 +105,11 @@ def wanted(viewer: Viewer, args: Mapping[str, str]) -> CertificateId:
     if not owner:
         raise InvalidRequest("the URL lacks the parameter 'owner': add it, or use the Certificates page", "owner")
     if not name and not (issuer and domain):
-        raise InvalidRequest("the URL needs either the parameters 'issuer' and 'domain', or 'name'", "name")
+        raise InvalidRequest(
+            "the URL needs either the parameters 'issuer' and 'domain', or 'name': add the missing parameter, "
+            "or use the Certificates page",
+            "name",
+        )
     id = CertificateId(owner, "" if name else issuer, "" if name else domain, name)
     request.names = {"issuer": id.issuer, "domain": id.domain, "name": id.name}
     request.audited = id.key

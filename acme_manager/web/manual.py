@@ -49,7 +49,7 @@ async def picture(name: str) -> Response:
     """Return a picture of the manual. Those of the web UI itself are only in packages."""
     file = manual(f"images/{name}")
     if not _PICTURE.fullmatch(name) or not file.is_file():
-        raise NotFound("the installed manual has no image with this name")
+        raise NotFound("the installed manual has no image with this name: see /ui/manual for the contents")
     return Response(await trio.Path(file).read_bytes(), content_type=_TYPES[file.suffix])
 
 
