@@ -60,13 +60,13 @@ class PluginMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.runs = Counter(
             "acme_manager_plugin_runs_total",
-            "Plugin runs, by plugin, action and exit code.",
+            "Number of plugin runs, by plugin, action and exit code.",
             ["plugin", "action", "exit_code"],
             registry=registry,
         )
         self.seconds = Histogram(
             "acme_manager_plugin_run_seconds",
-            "Duration of plugin runs.",
+            "Duration of plugin runs, in seconds.",
             ["plugin", "action"],
             registry=registry,
             buckets=_SECONDS,
@@ -137,7 +137,10 @@ class PluginRunner:
             raise PluginFailed(f"plugin '{plugin.name}' was not run: {error}") from error
         except OutputTooLarge as error:
             outcome = "output"
-            raise PluginFailed(f"plugin '{plugin.name}' wrote too much output, and was terminated") from error
+            raise PluginFailed(
+                f"plugin '{plugin.name}' wrote too much output, and was terminated: change the plugin so that it "
+                "prints less"
+            ) from error
         finally:
             seconds = trio.current_time() - began
             self._metrics.runs.labels(plugin.name, action, outcome).inc()
@@ -156,7 +159,10 @@ class PluginRunner:
         answer = await self.run(hurried, _DESCRIBE, [_DESCRIBE], b"{}", interpreter=interpreter, optional=True)
         if answer.returncode in _NOT_STARTED:
             tried = f"'{plugin.path} {_DESCRIBE}' exited with code {answer.returncode}"
-            raise PluginFailed(f"plugin '{plugin.name}' lacks a program that it needs: {tried}")
+            raise PluginFailed(
+                f"plugin '{plugin.name}' lacks a program that it needs: {tried}. Run that command on the server to "
+                "see which program is missing, and install the program"
+            )
         return {} if answer.returncode else answer.said
 
     async def trouble(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:

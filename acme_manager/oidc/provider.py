@@ -173,7 +173,7 @@ class OpenIdProvider:
         if answer.document.get("sub") != subject:
             raise LoginFailed(
                 "the identity provider's userinfo is about a different user than the ID token (claim 'sub'): log in "
-                "again, or check the provider's configuration"
+                "again. If this recurs, check the claim 'sub' in the provider's configuration"
             )
         return answer.document
 

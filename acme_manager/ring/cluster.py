@@ -180,7 +180,10 @@ class Ring(Cluster):
         """Raises InvalidRequest if it is not a valid stamp."""
         term, _, sequence = stamp.partition(".")
         if not (term.isascii() and term.isdigit() and sequence.isascii() and sequence.isdigit()):
-            raise InvalidRequest(f"'{stamp}' is not a valid cluster state version (TERM.SEQUENCE)")
+            raise InvalidRequest(
+                f"'{stamp}' is not a valid cluster state version (TERM.SEQUENCE): send the value from the server's "
+                "earlier response unchanged"
+            )
         await self.replica.wait_for(Stamp(int(term), int(sequence)))
 
     @override
@@ -244,11 +247,14 @@ class Ring(Cluster):
         if member is not None and member.status in {MemberStatus.ALIVE, MemberStatus.SUSPECT}:
             raise Conflict(
                 f"the node '{name}' is alive, or was moments ago, and can't be removed; stop it first, and wait until "
-                "it is shown as down"
+                "it is shown as down on the Cluster page"
             )
         if member is None and name not in self.voters:
             raise NotFound(f"the cluster has no node '{name}'; the Cluster page lists the node names")
-        _log.warning("node removed from the cluster by an administrator", member=name)
+        _log.warning(
+            "node removed from the cluster by an administrator. No action is needed if the removal was intended",
+            member=name,
+        )
         self.election.forget(name)
         self.swim.perform(self.swim.core.forget(name, trio.current_time()))
         if member is not None:
@@ -336,7 +342,9 @@ class Ring(Cluster):
             return self.storage.trouble
         leader = self.election.leader()
         if leader is not None and leader != self.name:
-            return NotLeader(f"this node is not the leader; '{leader}' is", leader)
+            return NotLeader(
+                f"this node is not the leader; '{leader}' is the leader. Try again in a few seconds", leader
+            )
         if not self.ready.is_set():
             return RingNotReady(
                 "this node has just started and has not received the state of the other nodes yet; try again in a "

@@ -131,7 +131,11 @@ class ElectionDriver:
             finally:
                 self._scopes.discard(scope)
         if scope.cancelled_caught:
-            raise NotLeader("leadership was lost during the operation; try again", self.leader())
+            raise NotLeader(
+                "leadership was lost during the operation: this node is no longer the cluster's leader. Try again in "
+                "a few seconds",
+                self.leader(),
+            )
 
     async def whenever_leading(self, work: Callable[[int], Awaitable[object]]) -> None:
         """Run `work(term)` once in each term that this node leads, cancelled when the term ends. Never returns."""
@@ -194,8 +198,8 @@ class ElectionDriver:
         while (write := self._core.vacate(*await self._fences.read())) is not None:
             if await self._fences.write(write.fence, write.expected) is Written.OK:
                 _log.info(
-                    "leadership released; no other node took over. The next node that starts can become leader. No "
-                    "action is needed",
+                    "leadership released; no other node took over as the cluster's leader. The next node that starts "
+                    "can become the leader. No action is needed",
                     term=write.fence.term,
                 )
                 return
@@ -239,8 +243,9 @@ class ElectionDriver:
         claims, self._claims = self._claims, fence.claimant == self._node.name
         if self._claims and not claims:
             _log.warning(
-                "the cluster has no quorum and no leader; this node takes over unless a leader responds. Start the "
-                "nodes that are down, or restore the network between the nodes",
+                "the cluster has no quorum and no leader; this node takes over as the leader unless another leader "
+                "responds within the time in the waits field. Start the nodes that are down, or restore the network "
+                "between the nodes",
                 waits=self._countdown(trio.current_time()),
             )
 

@@ -192,8 +192,8 @@ class StorageWatch:
                 await trio.sleep(0.1)
         if (leader := self._node.election.leader()) is not None:
             raise Conflict(
-                f"'{leader}' still leads the cluster with the other storage: first stop all nodes that use the other "
-                "storage"
+                f"'{leader}' still leads the cluster and uses a different storage than this node: first stop all "
+                f"nodes that use the same storage as '{leader}'"
             )
         cut_off = self._node.cut_off(MemberStatus.LEFT)
         if cut_off is not None and not self._node.settings.force_new_cluster:

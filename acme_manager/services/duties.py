@@ -104,7 +104,11 @@ class WorkerRuns:
     def __init__(self, ring: RingPort, clock: Clock, registry: CollectorRegistry) -> None:
         self.ring, self._clock = ring, clock
         self.failures = Counter(
-            "acme_manager_worker_failures", "Failed runs of a background worker", ["worker"], registry=registry
+            "acme_manager_worker_failures",
+            "Number of failed runs of each background worker. If the number keeps rising, look for the cause in "
+            "the server log",
+            ["worker"],
+            registry=registry,
         )
         gauge, told = (
             partial(Gauge, registry=registry),

@@ -123,8 +123,8 @@ class Approvals:
                 if participant.is_auditor or participant.is_involved(request):
                     return request
         raise NotFound(
-            "the approval request does not exist, or you may not see it. It may have been withdrawn or have expired: "
-            "see the Approvals page or GET /api/v1/approvals"
+            "the approval request does not exist, or you may not see it. For the requests that you can access, see "
+            "the Approvals page or GET /api/v1/approvals"
         )
 
     def requester_of(self, request: ApprovalRequest) -> str:
@@ -178,8 +178,9 @@ class Approvals:
                 return await self._decide(request, _deciding_teams(request, participant), Status.WITHDRAWN, participant)
             if not participant.may_cancel(request):
                 raise Denied(
-                    f"only '{request.owner}' can withdraw its pending request for {request.name}, with the scope "
-                    "'create' or 'update'. A team that has this name in its protected names can deny the request"
+                    f"only '{request.owner}' can withdraw its pending request for {request.name}, and needs the scope "
+                    "'create' or 'update' to do so. If your team must approve this domain name, deny the request "
+                    "instead"
                 )
             await self._store.remove(request)
             self.changed.ring()

@@ -117,7 +117,7 @@ class Authorization:
             grantees = f"the token {caller.id}, or of {grantees}"
         raise NameNotAllowed(
             f"the issuer '{issuer}' is restricted: ask an administrator to add '{issuer}' to the allowed issuers of "
-            f"{grantees}. A pattern such as '*' is not enough",
+            f"{grantees}. A pattern such as '*' is not enough for a restricted issuer",
             issuer,
         )
 

@@ -69,7 +69,8 @@ class HostCodes:
         if not _may_move(certificate):
             raise InvalidRequest(
                 "the server does not have this certificate's private key, so it can't install the certificate on "
-                "another host: copy the key file from the first host, or request a separate certificate"
+                "another host: copy the key file from the host that already has the certificate, or request a "
+                "separate certificate"
             )
         code = InvitationCode.new()
         expires = await self.invitations.leave(code.host_id, certificate.key, actor=actor, actor_purpose=actor_purpose)

@@ -109,8 +109,8 @@ class TokenWriter:
             await self.storage.purge(key)
         except Unavailable as error:
             _log.warning(
-                "the token's record under its previous owner could not be removed from storage; the next resync "
-                "removes it. No action is needed",
+                "a token was moved to another owner, but the old copy of the token could not be removed from "
+                "storage; the next resync removes the copy. No action is needed",
                 key=key,
                 error=str(error),
             )

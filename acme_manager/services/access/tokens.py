@@ -178,8 +178,8 @@ class Tokens:
             more = renewable_for(text, token.duration)
             if more and end_of(token.expires) <= self._clock.now():
                 raise Conflict(
-                    "the token has expired, so it can't be made renewable: replace the token with a new 'duration', "
-                    "and give the new secret to its user"
+                    "the token has expired, so it can't be made renewable: select Replace on the Tokens page, or "
+                    "send PUT /api/v1/token with a new 'duration'. Then give the new secret to the token's user"
                 )
             token = allowed(token, None if more is None else self._clock.now() + more)
             if more is not None:
@@ -614,7 +614,8 @@ class TokenExpiry:
         )
         self._reserved = Gauge(
             "acme_manager_tokens_reserved",
-            "Number of API tokens whose owner name is reserved for the server's own certificates; replace such tokens",
+            "Number of API tokens whose owner name is reserved for the server's own certificates. If above 0, "
+            "replace these tokens with tokens of another owner",
             registry=registry,
         )
 
@@ -664,8 +665,8 @@ class TokenExpiry:
             await self._tokens.settle()
         except AcmeManagerError as error:
             _log.error(
-                "an unconfirmed token change could not be rolled back in storage; the rollback will be retried. Check "
-                "that storage is reachable and unsealed",
+                "a token change whose new secret never reached the caller could not be rolled back in storage; the "
+                "rollback will be retried. Check that storage is reachable and unsealed",
                 error=error,
             )
             return error

@@ -225,12 +225,14 @@ class PlainHttp:
         """Returns whether browsers don't know the certificate that they get at a host."""
         Gauge(
             "acme_manager_api_unencrypted",
-            "1 if this node's API has no TLS and is reachable from other hosts",
+            "1 if this node's API has no TLS and is reachable from other hosts, so API tokens cross the network "
+            "unencrypted; otherwise 0",
             registry=registry,
         ).set_function(lambda: self.exposed)
         Gauge(
             "acme_manager_plain_http_callers",
-            "API clients that used plain HTTP on this node in the last 24 hours, although TLS is enabled",
+            "Number of API clients that used plain HTTP on this node in the last 24 hours, although TLS is enabled. "
+            "If above 0, switch these clients to HTTPS",
             registry=registry,
         ).set_function(lambda: len(self._recent()))
 

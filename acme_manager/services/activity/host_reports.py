@@ -412,7 +412,8 @@ def _check_size(new: HostReport) -> None:
         raise InvalidRequest(told, "host")
     if (size := len(encode_report(new))) > _LONGEST:
         raise InvalidRequest(
-            f"the report has {size} bytes; at most {_LONGEST} are allowed per host: report fewer certificates",
+            f"the report has {size} bytes; at most {_LONGEST} are allowed per host: configure fewer certificates in "
+            "this host's agent",
             "certificates",
         )
 
@@ -531,7 +532,8 @@ class HostRecords:
                 found[host.key] = host
             except ValueError as error:
                 _log.warning(
-                    "ignoring a stored host report that can't be decoded; the agent's next report replaces it",
+                    "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No "
+                    "action is needed",
                     key=path,
                     error=str(error),
                 )

@@ -129,9 +129,17 @@ class AuditMetrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         name, counter = f"{PREFIX}_audit", partial(Counter, registry=registry)
-        self.noted = counter(f"{name}_entries", "Audit log entries recorded", ["action"])
-        self.lost = counter(f"{name}_entries_lost", "Audit log entries dropped before they were stored")
-        self.failures = counter(f"{name}_store_failures", "Failed attempts to store audit log entries")
+        self.noted = counter(f"{name}_entries", "Number of audit log entries recorded, by action", ["action"])
+        self.lost = counter(
+            f"{name}_entries_lost",
+            "Audit log entries dropped before they were stored. If above 0, the audit log is incomplete; the server "
+            "log has the dropped entries",
+        )
+        self.failures = counter(
+            f"{name}_store_failures",
+            "Failed attempts to store audit log entries. If the number keeps rising, check that storage is reachable "
+            "and unsealed",
+        )
         told = "Audit log entries that are not in storage yet"
         self.waiting = Gauge(f"{name}_entries_waiting", told, registry=registry)
 

@@ -71,7 +71,8 @@ class AuditJournal:
             self.holds = len(entries)
         except OSError as error:
             _log.warning(
-                "can't clean up the local buffer file of the audit log; the entries in storage are not affected",
+                "can't clean up the local buffer file of the audit log; the entries in storage are not affected. If "
+                "this recurs, check the file's permissions and the free disk space",
                 path=str(self._path),
                 error=str(error),
             )
@@ -96,7 +97,8 @@ class AuditJournal:
             pass
         except OSError as error:
             _log.error(
-                "can't read the local buffer file of the audit log, so its entries may be lost; check the file",
+                "can't read the local buffer file of the audit log, so its entries may be lost; check the file's "
+                "owner and permissions",
                 path=str(self._path),
                 error=str(error),
             )
@@ -231,8 +233,8 @@ class AuditOutbox:
         except (AcmeManagerError, trio.TooSlowError) as error:
             self._failures.inc()
             _log.warning(
-                "audit log entries not passed to the leader through storage; this will be retried. Check that storage "
-                "is reachable and unsealed",
+                "audit log entries not passed to the leader: writing the entries to storage failed, and will be "
+                "retried. Check that storage is reachable and unsealed",
                 error=error,
                 waiting=len(self),
             )

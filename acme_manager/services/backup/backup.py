@@ -122,7 +122,9 @@ class BackupReader:
             *lines, self._rest = (self._rest + self._unpress.decompress(piece)).split(b"\n")
             secrets = [secret for line in lines if (secret := self._read(json.loads(line))) is not None]
         except (zlib.error, ValueError) as error:  # msgspec's error is one
-            raise BackupInvalid(f"this is not a backup of ACME Manager: {error}") from None
+            raise BackupInvalid(
+                f"this is not a backup of ACME Manager: {error}. Check that you specified the right file"
+            ) from None
         self._secrets += len(secrets)
         self.empty &= all(one.below == "token_prefix" or RECORD_OWNER in one.key.split("/") for one in secrets)
         if self._found is not None:
@@ -278,8 +280,8 @@ class Restoring:
             )
         if empty and end.format == formats.FIRST and not all(RECORD_OWNER in key.split("/") for key in there):
             raise Conflict(
-                "the backup has no certificates, and was made from storage or prefixes that no node had used. "
-                "Restoring it would erase your data: use another backup file"
+                "the backup has no certificates: it was made from a storage location that no node had used. "
+                "Restoring this backup would erase your data: use another backup file"
             )
         if there and (leader := await self._records.leader()):
             raise Conflict(f"node '{leader}' is the leader of a cluster that uses this storage: stop all nodes first")

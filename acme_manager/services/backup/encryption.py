@@ -160,7 +160,10 @@ def _decrypt(file: BinaryIO, identities: Sequence[Identity], take: Callable[[byt
     try:
         pyrage.decrypt_io(file, target, identities)
     except pyrage.DecryptError as error:
-        raise BackupInvalid(f"the file can't be decrypted with this private key: {error}") from None
+        raise BackupInvalid(
+            f"the file can't be decrypted with this private key: {error}. Use the private key that matches a public "
+            "key for which the backup was encrypted"
+        ) from None
     except OSError as error:
         if error.errno is not None:
             raise

@@ -203,7 +203,10 @@ class Certificates(ReadableCertificates):
         if versions is not None and present.version not in versions:
             raise Outdated(present.version, tuple(changes.differences(present, wanted)))
         if reason is not None and not params.revoke:
-            raise InvalidRequest("'reason' is a revocation reason: set 'revoke' to true, or remove 'reason'", "reason")
+            raise InvalidRequest(
+                "'reason' applies only when the certificate is revoked: set 'revoke' to true, or remove 'reason'",
+                "reason",
+            )
         if not changes.made_otherwise(present, wanted):
             # Agents with `revoke_on_update` send it with new labels too, and mean only what an order replaces.
             unchanged = not any(changes.differences(present, wanted))

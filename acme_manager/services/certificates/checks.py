@@ -186,9 +186,11 @@ def check_new_key(demands: Demands, wanted: Certificate, present: Certificate, r
     if wanted.csr and present.csr and same_key(wanted.csr, present.csr):
         if demands.new_key:
             raise InvalidRequest(
-                f"the CSR uses the key that bulk operation {demands.new_key} is replacing: create a new key and send "
-                "a CSR for it",
+                f"the CSR uses the key that bulk operation {demands.new_key} is replacing: create a new key, "
+                "and send a CSR for the new key",
                 "csr",
             )
         if reason is Reason.keyCompromise or present.revoked_at:
-            raise InvalidRequest("the CSR uses the compromised key: create a new key and send a CSR for it", "csr")
+            raise InvalidRequest(
+                "the CSR uses the compromised key: create a new key, and send a CSR for the new key", "csr"
+            )

@@ -167,8 +167,8 @@ class IdentityScan:
             if (finding.issuer, finding.serial) not in progress.findings:
                 progress.findings[finding.issuer, finding.serial] = finding
                 _log.warning(
-                    "certificate from a private CA contains unrequested identities and could be used to impersonate "
-                    "them; revoke it",
+                    "certificate from a private CA contains unrequested identities (names that were not in the "
+                    "request), and could be used to impersonate those identities; revoke the certificate",
                     told="identities",
                     **msgspec.to_builtins(finding),
                 )
@@ -213,8 +213,8 @@ def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[
             )
     except (*UNREADABLE_X509, InvalidRequest) as error:  # edited by hand
         _log.info(
-            "certificate skipped in the scan for unrequested identities because it can't be parsed. Inspect the "
-            "certificate manually",
+            "certificate skipped in the scan for unrequested identities because it can't be parsed. Check manually "
+            "that the certificate contains only the names that were requested",
             key=record.key,
             error=str(error),
         )

@@ -150,7 +150,8 @@ class PastedKeys:
             key=id.key,
             versions=sorted(versions),
             remedy=(
-                "other users may have read the key: replace it, as described on the certificate's page in the web UI"
+                "other users may have read the private key: replace the key, as described on the certificate's page "
+                "in the web UI"
             ),
         )
         self.audit.note_own(

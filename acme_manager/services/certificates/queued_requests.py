@@ -192,7 +192,10 @@ class QueuedRequests:
             return
         present = self._certificates.present(queued.certificate_id, caller)
         if any(changes.differences(certificate_from_json(queued.edited), present)):
-            raise Conflict("the certificate was edited while the approval was pending: make your change again")
+            raise Conflict(
+                "the certificate was edited while the approval was pending, so your change was not applied: review "
+                "the certificate, and make your change again"
+            )
         await self._certificates.begin_update(caller, queued.params, versions={present.version})
 
     def _current_caller(self, queued: QueuedRequest) -> Token:

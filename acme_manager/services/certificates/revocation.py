@@ -255,8 +255,8 @@ class Revocations:
                 await self._keep(beside[one])
         except StorageDenied as error:  # what is to be written matters more
             _log.error(
-                "storage denied access to the certificate's earlier versions, so the server may be unable to revoke "
-                "them later; correct the Vault policy",
+                "storage denied access to the certificate's earlier versions (from before its renewals), so the "
+                "server may be unable to revoke them later; correct the Vault policy",
                 key=id.key,
                 error=error,
             )
@@ -410,8 +410,9 @@ class Unrevoked:
                 await self.base.storage.destroy(path, [earlier])  # it may have the key
             except StorageDenied as denied:
                 _log.error(
-                    "storage denied destroying an old version of a pending revocation, which may contain a private "
-                    "key; correct the Vault policy",
+                    "storage denied destroying an old version of the Vault secret of a certificate that awaits "
+                    "revocation. That version may contain the private key; correct the Vault policy to allow "
+                    "destroying versions of this secret",
                     path=path,
                     error=denied,
                 )

@@ -255,7 +255,7 @@ class Versions:
         except StorageDenied as error:
             _log.error(
                 "storage denied destroying revoked certificate versions, so their private keys remain in storage; "
-                "correct the Vault policy",
+                "correct the Vault policy to allow destroying secret versions",
                 key=id.key,
                 error=error,
             )

@@ -57,8 +57,8 @@ async def set_distribution_point(engine: Engine, issuer_id: str, base_url: str) 
         await engine.ask("POST", f"issuer/{issuer_id}", {**unchanged, "crl_distribution_points": urls})
     except IssuanceFailed as error:  # the CA must go on signing
         _log.warning(
-            "the CRL distribution point was not set, so new certificates may lack the CRL's URL: check "
-            "common.crl_base_url",
+            "the CRL distribution point was not set because of an error, so new certificates may lack the CRL's URL: "
+            "check common.crl_base_url",
             url=base_url,
             error=str(error),
         )

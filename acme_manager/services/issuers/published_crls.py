@@ -33,8 +33,8 @@ async def find_crl(issuers: Issuers, key_id: str) -> bytes:
         if key_id.lower() in crls:
             return crls[key_id.lower()]
     raise failure or NotFound(
-        "no private CA of this server has this key identifier: use the CRL URL from the certificate's CRL "
-        "distribution point"
+        "no private CA of this server has this key identifier (the ID in the requested URL): use the CRL URL from "
+        "the certificate's CRL distribution point"
     )
 
 

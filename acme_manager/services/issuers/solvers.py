@@ -192,7 +192,7 @@ class _SharedChallenges:
         if len(own) < len(traces):
             raise ChallengeFailed(
                 f"the challenge response can't be removed: it was published with another method, before {self.name} "
-                "was configured"
+                "was configured. If the response is still published, remove it manually"
             )
 
     def _stop(self, entries: Mapping[str, bytes]) -> None:

@@ -132,8 +132,8 @@ class StorageRollbacks:
         for some in found:
             async for key in Gently(some.keys):
                 _log.warning(
-                    "record changed because storage went back to an older state. Check this record, and repeat any "
-                    "change that was lost",
+                    "record changed because storage went back to an older state. Check the item that the kind and "
+                    "key fields identify, and repeat any change that was lost",
                     kind=some.kind,
                     key=key,
                     change=some.change,

@@ -152,8 +152,8 @@ class ChangeNotes:
             return
         except StorageDenied as error:
             _log.error(
-                "storage denied writing the change list of the index snapshot, so a starting node may see recent "
-                "changes late; check the Vault policy",
+                "storage denied writing the change list of the index snapshot (a cache of the certificate list), so "
+                "a node may show outdated certificates just after it starts; check the Vault policy",
                 error=error,
             )
         self._paths = paths
@@ -336,8 +336,8 @@ class Picture:
                 await self._claim((possible and head.value) or _NONE, head.version)
         except StorageDenied as error:
             _log.warning(
-                "storage denied access to the index snapshot, so every start reads all certificates and takes "
-                "longer; check the Vault policy",
+                "storage denied access to the index snapshot (a cache of the certificate list), so every start reads "
+                "all certificates and takes longer; check the Vault policy",
                 error=str(error),
             )
             self._denied = True

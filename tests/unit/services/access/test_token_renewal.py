@@ -106,7 +106,7 @@ async def test_an_administrator_lets_an_existing_token_be_renewed_ends_that_and_
         clock.at += 80 * DAY
         assert await world.tokens.renew(second) == (after, second)
         clock.at += 11 * DAY
-        with pytest.raises(Conflict, match="replace the token with a new 'duration'"):
+        with pytest.raises(Conflict, match="with a new 'duration'"):
             await world.tokens.allow_renewal(token.id, "1y")
         _, third = await world.tokens.replace(attrs.evolve(RENEWABLE, id=token.id))
         world.tokens.authenticate(third)

@@ -100,7 +100,7 @@ async def test_what_storage_can_not_have_or_show_holds_up_no_other_host(nodes: N
         await records.run_once()
         await records.run_once()
     assert [line["event"].partition(",")[0] for line in lines] == [
-        "ignoring a stored host report that can't be decoded; the agent's next report replaces it",
+        "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No action is needed",
         "host report can't be saved to storage",
     ]
     assert (await nodes.storage.get(PLACE)).value
