@@ -105,7 +105,8 @@ async def show_certificate(hello: ClientHello, stream: Replayed, certificates: C
         finally:
             await trio.aclose_forcefully(stream)
     _log.info(
-        "tls-alpn-01 validation request received; the outcome is 'shown' if the challenge certificate was presented",
+        "tls-alpn-01 validation request received; outcome=shown means that the challenge certificate was presented. "
+        "No action is needed unless an order for this server name fails",
         server_name=asked,
         outcome="timed out" if scope.cancelled_caught else outcome,
     )

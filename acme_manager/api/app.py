@@ -153,7 +153,7 @@ class _Route(QuartRule):
 
 
 def _build_nothing(_route: _Route, **_values: object) -> NoReturn:
-    raise NotImplementedError("routes here can't build URLs")
+    raise NotImplementedError("url_for() is not supported for this route; please report this as a bug")
 
 
 class Api(QuartTrio):

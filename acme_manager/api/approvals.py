@@ -89,8 +89,8 @@ class ApprovalRequestParams:
 async def list_approvals() -> Response:
     """List approval requests and approvals.
 
-    A token needs the scope `read`, and sees the requests that its owner has sent or has to decide, limited to the
-    token's allowed names and issuers. The admin API key sees all requests.
+    A token needs the scope `read`, and sees the requests that its owner has sent, and those that its owner can approve
+    or deny. Only requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
     """
     requests = services().approvals.visible_to(_participant(Scope.READ))
     status = current_request().args.get("status", "")
@@ -141,8 +141,9 @@ async def request_approval() -> Response:
 async def approve_request(id: str) -> Response:
     """Approve an approval request.
 
-    A token needs the scope `update`, must belong to a team that protects the name, and must allow the name and the
-    issuer. The admin API key approves for all teams. Nobody can approve their own request.
+    A token needs the scope `update`, and must belong to a team whose approval is required for the requested DNS name.
+    The token must also be allowed to use that name and the requested issuer. The admin API key approves for all teams.
+    Nobody can approve their own request.
     """
     participant = _participant(Scope.UPDATE)
     return answer(approval_answer(await perform(services().approvals.approve, id, participant)))
@@ -167,8 +168,9 @@ async def deny_request(id: str) -> Response:
 async def withdraw_request(id: str) -> Response:
     """Withdraw a pending approval request, or an approval.
 
-    The requester withdraws a pending request, with the scope `create` or `update`. A protecting team withdraws its
-    approval, with the scope `update`. Certificates that were already issued stay valid and are still renewed.
+    The requester withdraws a pending request, with the scope `create` or `update`. The team that approved a request can
+    withdraw its approval, with the scope `update`. Certificates that were already issued stay valid and are still
+    renewed.
     """
     participant = _participant(None)
     if participant.token is not None and not Scope.CREATE.given_by(participant.token.scope):
@@ -208,7 +210,7 @@ class AnswerParams:
 @question_routes.get("")
 @describe({200: list[QuestionAnswer]}, security=_ANY_CALLER, problems=(401, 403, 503), deprecated=True)
 async def list_questions() -> Response:
-    """List the approval requests that wait for the caller's team.
+    """List the requests that are waiting for approval by the caller's team.
 
     Deprecated: use GET `/api/v1/approvals`. A token needs the scope `read`.
     """

@@ -153,7 +153,7 @@ class AuditVerdict(msgspec.Struct, frozen=True, kw_only=True):
 async def search_audit() -> Response:
     """Search the audit log.
 
-    Returns the newest entries first: all entries with the admin API key, or the entries of its owner with a token. Any
+    Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
     query, args = asked_for(_access()), current_request().args

@@ -198,7 +198,7 @@ async def update_certificate() -> Response:
     """Update a certificate.
 
     The certificate is reissued if the names, the issuer, the CSR or another part of its content changes. Otherwise only
-    labels and renewal settings are updated. With `revoke`, the old certificate and all earlier valid versions are
+    labels and renewal settings are updated. With `revoke`, the old certificate and all its still-valid predecessors are
     revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
     has that `ETag`. Requires the scope `update`.
     """
@@ -233,9 +233,9 @@ async def renew_certificate() -> Response:
 async def restore_certificate() -> Response:
     """Restore a deleted certificate.
 
-    Restores the certificate with its private key. This is possible until the cleanup destroys the deleted version in
-    storage, and not for a revoked certificate. Returns 409 if the certificate was requested again after the deletion.
-    Requires the scope `delete`.
+    Restores the certificate with its private key. A deleted certificate can be restored until the storage cleanup
+    permanently removes it. A revoked certificate can't be restored. Returns 409 if the certificate was requested again
+    after the deletion. Requires the scope `delete`.
     """
     caller, params = await _asked(RenewParams, Scope.DELETE)
     return _certificate(await services().removal.restore(params.id_for(caller.username), caller), caller, 200)
@@ -248,13 +248,15 @@ async def list_certificates() -> Response:
 
     Returns the metadata, without PEM data, of the certificates that the token can see. `renewal` says when and why each
     certificate will be renewed. With both `issuer` and `domain`, the request looks up one certificate, and returns 404
-    if it does not exist. `versions=true` adds the stored `versions`, for at most 100 certificates per request.
+    if it does not exist. `versions=true` adds each certificate's stored history in `versions`, for at most 100
+    certificates per request.
 
-    `X-Total-Count` is the number of matches, and `Link` has the URLs of other pages (RFC 8288). Follow the `next` link
-    to miss no certificate when certificates are added or deleted during paging. If you sort by a field that renewals
-    change, later pages omit certificates that were renewed after you fetched the first page.
+    The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of other pages (RFC
+    8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a certificate. If
+    you sort by a field that renewals change, later pages omit certificates that were renewed after you fetched the
+    first page.
 
-    `Cluster-Nodes` lists the URLs of all nodes. It is empty behind a proxy, or if `ui.external_url` is set.
+    The header `Cluster-Nodes` lists the URLs of all nodes. It is empty behind a proxy, or if `ui.external_url` is set.
     """
     caller = require_any_token()  # an agent that only reports discovered certificates needs its empty list
     query = Listing(current_request().args)
@@ -291,8 +293,8 @@ def _node_addresses() -> str:
 async def list_attempts() -> Response:
     """Show the order history of a certificate.
 
-    Specify `issuer` and `domain`, or `name`. Returns the latest three attempts of the last two weeks, newest first,
-    including an attempt in progress. Requires the scope `read`.
+    Specify `issuer` and `domain`, or `name`. Returns up to three of the most recent attempts to order the certificate
+    within the last two weeks, newest first. An attempt in progress is included. Requires the scope `read`.
     """
     query = current_request().args
     issuer, domain, name = (query.get(parameter, "") for parameter in ("issuer", "domain", "name"))
@@ -334,8 +336,9 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
     """Delete a certificate by issuer and domain.
 
     If the query parameter `name` is set, the certificate is looked up by that name instead. With `revoke=true`, the
-    certificate and all earlier valid versions are revoked first, with the optional `reason`. The response header
-    `Still-Valid` says how many versions remain valid, if any. Requires the scope `delete`.
+    certificate and its still-valid predecessors (from earlier renewals) are revoked first, with the optional revocation
+    `reason`. If any of these certificates remain valid, the response header `Still-Valid` gives their number. Requires
+    the scope `delete`.
     """
     return await _delete(issuer, domain, current_request().args.get("name", ""))
 
@@ -346,8 +349,9 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
 async def delete_named_certificate(name: str) -> Response:
     """Delete a certificate by name.
 
-    With `revoke=true`, the certificate and all earlier valid versions are revoked first, with the optional `reason`.
-    The response header `Still-Valid` says how many versions remain valid, if any. Requires the scope `delete`.
+    With `revoke=true`, the certificate and its still-valid predecessors (from earlier renewals) are revoked first, with
+    the optional revocation `reason`. If any of these certificates remain valid, the response header `Still-Valid` gives
+    their number. Requires the scope `delete`.
     """
     return await _delete("", "", name)
 

@@ -84,9 +84,10 @@ class LockOutAnswer(msgspec.Struct, frozen=True, kw_only=True):
 async def replace_key() -> Response:
     """Replace the private key of a certificate.
 
-    Reissues the certificate with a new key, then revokes the old certificate and all earlier versions. If an agent
-    generated the old key, the agent generates the new key. The token's rate limit does not apply, but a token can
-    replace the key of one certificate at most five times a day. Requires the scope `update`, or the admin API key.
+    Reissues the certificate with a new key, then revokes the old certificate and its predecessors from earlier
+    renewals. If an agent generated the old key, the agent generates the new key. The token's rate limit does not apply,
+    but a token can replace the key of one certificate at most five times a day. Requires the scope `update`, or the
+    admin API key.
     """
     caller = require_caller()
     params = await read_body(ReplaceKeyParams, strict=True)
@@ -137,7 +138,7 @@ async def lock_out_host() -> Response:
     if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
         raise Conflict(
             f"'{params.host}' shares its token with {listed(plan.hosts_sharing_tokens)}. Send 'revoke_shared_tokens': "
-            "true to revoke the token anyway, then give these hosts a new token"
+            "true to revoke the token anyway, then give a new token to the other hosts that used it"
         )
     return answer(_lock_out_answer(plan, await lock_out(plan, reason)), 202)
 

@@ -130,11 +130,12 @@ async def take_report() -> Response:
     """Report the certificates that are deployed on a host.
 
     Agents report which certificates are installed and which certificates their services present. The report replaces
-    the host's previous report for the certificates that the token can see. Any scope except `report` is sufficient.
+    the host's previous report for the certificates that the token can see. The token needs at least one scope other
+    than `report`.
 
     Limits: 1,000 certificates and 512 KiB per host, 10,000 hosts per owner, and 32 MiB in total. A report is kept until
-    the host is removed on the Hosts page. A host that has not reported for seven days no longer counts, and its report
-    can be dropped to make room for other hosts.
+    the host is removed on the Hosts page. If a host has not reported for seven days, its report is considered stale,
+    and can be dropped to make room for other hosts.
     """
     caller, report = require_token(), await read_body(Report)
     sees = partial(services().hosts.covers, caller.read_access, caller.username) if caller.read_access.limited else None
@@ -151,9 +152,10 @@ async def submit_discovered_certificates() -> Response:
     Adds certificates from any CA, such as the results of a network scan, to the Discovery page. Requires the scope
     `report`, which every other scope includes.
 
-    A certificate is removed when no source has reported it for 30 days. A certificate from a Certificate Transparency
-    log is removed when it expires. At most 50,000 are kept for each owner. `complete` never removes certificates that
-    another valid token has submitted.
+    A certificate is removed from that page when no source (such as a scanner) has reported it for 30 days. A
+    certificate from a Certificate Transparency log is removed when it expires. At most 50,000 are kept for each owner.
+    With `complete: true`, the source's earlier results that are missing from this request are removed, unless another
+    valid token submitted them.
     """
     return await _store_discovered_certificates()
 
@@ -181,8 +183,9 @@ async def _store_discovered_certificates() -> Response:
 async def list_hosts() -> Response:
     """List the hosts on which a certificate is deployed.
 
-    Shows for each host which version is installed, whether that is the latest version, and whether a service presents
-    it, as reported by the host's agent. Specify `issuer` and `domain`, or `name`. Requires the scope `read`.
+    Shows for each host the installed certificate, whether it is the most recently issued one, and whether a service
+    presents it to TLS clients. The data comes from the host's agent. Specify `issuer` and `domain`, or `name`. Requires
+    the scope `read`.
     """
     caller = require_token(Scope.READ)
     issuer, domain, name = (current_request().args.get(one, "") for one in ("issuer", "domain", "name"))
@@ -223,8 +226,9 @@ async def wait_for_change() -> Response:
     It responds immediately if `digest` is missing or out of date. If the node shuts down, it responds early: repeat the
     request. If the token is revoked or expires during the wait, the response is 401. Any node can answer.
 
-    Use `certificate`, which may be repeated, to watch only specific certificates. The response contains `redeliver` if
-    a user has requested a new delivery to a destination within the last ten minutes.
+    To watch only specific certificates, pass the query parameter `certificate` once for each. The response contains
+    `redeliver` if, within the last ten minutes, a user has asked an agent to deliver a certificate to its destination
+    again.
     """
     request, caller = current_request(), require_any_token()
     seconds, known = _seconds(request.args.get("wait") or _WAIT), request.args.get("digest", "")
@@ -317,7 +321,8 @@ async def admit_host() -> Response:
     and expires after one hour.
 
     A host that already has an API token sends it in `Authorization`: that token gains access to the certificate, and
-    `token` in the response is empty. With `trouble`, the host only reports why it can't be enrolled yet.
+    `token` in the response is empty. If the request has an error message in `trouble`, the server only records why the
+    host can't be enrolled yet, and the enrollment token stays valid.
     """
     params, request, codes = await read_body(HostParams), current_request(), services().host_codes
     present = require_token() if sends_token() else None

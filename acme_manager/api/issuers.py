@@ -117,7 +117,7 @@ IssuersAnswer = list[IssuerAnswer]
 async def list_issuers() -> Response:
     """List issuers.
 
-    Returns all issuers with the admin API key, or the issuers that the token may use. Rate limit usage per domain or
+    The admin API key sees all issuers. A token sees only the issuers that it may use. Rate limit usage per domain or
     name is shown only with the admin API key, because the names may belong to other owners.
     """
     caller = require_caller()
@@ -185,8 +185,8 @@ def _shown(config: IssuerConfig, facts: IssuerFacts | None, budget: IssuerBudget
 async def rate_limits() -> Response:
     """Show the usage of this server's order rate limits.
 
-    Returns the number of recent orders per certificate: for all owners with the admin API key, or for the token's
-    owner. Browsers are redirected to the Rate limits page.
+    Returns the number of recent orders per certificate. The admin API key sees all certificates, and a token sees only
+    its owner's certificates. Browsers are redirected to the Rate limits page.
     """
     if is_browser():
         return lead_to("ui/ratelimits")

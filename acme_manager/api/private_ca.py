@@ -106,10 +106,10 @@ async def revoke_by_serial_or_pem(name: str) -> Response:
 async def restore_revocations(name: str) -> Response:
     """Restore revocations from an earlier CRL.
 
-    Agents call this route when a new CRL lacks serial numbers that their installed CRL lists. With `serials`, nothing
-    is revoked, and the response says which of these certificates have expired. With `crl`, the server revokes the
-    unexpired certificates again. Any token may send a CRL, because only a CRL signed by the CA has an effect. The body
-    may be up to 16 MiB.
+    An agent calls this route when serial numbers in its installed CRL are missing from the server's new CRL. If the
+    agent sends the missing numbers in `serials`, nothing is revoked: the response says which of these certificates have
+    expired. If the agent sends its installed CRL in `crl`, the server revokes the unexpired certificates on that CRL
+    again. Any token may send a CRL, because only a CRL signed by the CA has an effect. The body may be up to 16 MiB.
     """
     request = current_request()
     request.audited = name
@@ -176,12 +176,16 @@ async def _read_restore_params() -> RestoreRevocationsParams:
         raise InvalidRequest(f"the body must be a JSON object with 'serials' or 'crl': {error}") from error
     if len(params.serials) > SERIALS or sum(map(len, params.serials)) > BODY:
         raise InvalidRequest(
-            f"'serials' has more than {SERIALS} elements or 1 MiB. Send the CRL instead, in the field 'crl'", "serials"
+            f"'serials' is too large: the limit is {SERIALS} serial numbers and 1 MiB in total. Send the CRL "
+            "instead, in the field 'crl'",
+            "serials",
         )
     refuse_private_keys(params.serials, "serials")
     if params.crl and not _ONE_CRL.fullmatch(params.crl):
         refuse_private_keys(params.crl[:BODY], "crl")
-        raise InvalidRequest("'crl' is not a CRL in PEM. Send one CRL in each request, and nothing else", "crl")
+        raise InvalidRequest(
+            "'crl' is not a CRL in PEM format. Set 'crl' to exactly one PEM-encoded CRL, with no other text", "crl"
+        )
     return params
 
 

@@ -158,7 +158,7 @@ class Listener:
                 if self._refused.due():
                     _log.warning(
                         "new connections are refused because this node has reached its connection limit; add nodes, "
-                        "or raise the open file limit if it is low",
+                        "or, if the limit (in the field 'most') is below 5000, raise the open file limit (LimitNOFILE)",
                         most=self.shared.capacity.connections,
                     )
                 return

@@ -332,9 +332,10 @@ async def asset(file: str) -> Response:
 async def read_forecast() -> Response:
     """Get the outage forecast.
 
-    `until` is when clients will first see a certificate error if the current failures are not fixed. `until` is in the
-    past if clients already see an error, and is omitted if no error is expected within 90 days. With a token, the
-    forecast covers the certificates that the token can see.
+    The response field `until` is the time at which TLS clients will first see a certificate error, such as an expired
+    certificate, if the current failures are not fixed. `until` is in the past if clients already see an error, and is
+    omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
+    can see.
     """
     known, caller = services(), require_caller()
     all = caller is None

@@ -129,8 +129,8 @@ class Tls(Reconfigurable):
         def switch() -> None:
             if made.identity and (self.identity is None or made.identity.pin != self.identity.pin):
                 _log.info(
-                    "the server's TLS key has changed; clients that pin the old key need the new pin, which is in "
-                    "tls_key",
+                    "the server's TLS key has changed. If a client pins the server's public key, give that client the "
+                    "new pin from the field tls_key; other clients need no change",
                     tls_key=made.identity.pin,
                 )
             self._settings = new.tls

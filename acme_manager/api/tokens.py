@@ -205,9 +205,9 @@ async def read_own_token() -> Response:
 async def renew_token() -> Response:
     """Renew the API token that authenticates this request.
 
-    Use `token` from the response from now on. The renewed token has the same permissions, and is valid for another
-    `duration`, but not beyond `renewable_until`. The old secret stays valid until its own expiry, so you can repeat the
-    request if the response is lost.
+    The response has the new secret in `token`: use it for all later requests. The renewed token has the same
+    permissions and the same lifetime (`duration`), counted from now, but expires at `renewable_until` at the latest.
+    The old secret stays valid until its own expiry, so you can repeat the request if the response is lost.
 
     The response contains the unchanged token in the first half of the token's lifetime, or if the token is not
     renewable. When a renewal is due, API responses have the header `Token-Renewal: due`. No scope is required.

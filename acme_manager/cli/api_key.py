@@ -41,8 +41,8 @@ class ApiKeyFlags(NewKeyFlags):
     new: bool = flag(
         "new",
         False,
-        "Create an additional admin API key instead of rotating one. Name its owner after the command: api-key NAME "
-        "-new.",
+        "Create an additional admin API key instead of rotating one. Give the name of the person or script that "
+        "will use the key: api-key NAME -new.",
     )
     overlap: float = flag(
         "overlap",
@@ -77,7 +77,7 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
     config = load(places.config, dotenv.overlay(os.environ, places.variables()), allow_unverified_plugins=True)
     if flags.end_old:
         trio.run(_note, config, ended, "", "api-key -end-old", "api_key.end")
-        print(f"All previously rotated keys stop working on every node {_SOON}.")
+        print(f"All old API keys from earlier rotations stop working on every node {_SOON}.")
         return 0
     known = config.common.administrators
     nobody = not known or (config.locked_out and not purpose)  # but those who may only look
@@ -113,7 +113,7 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
         return 0
     print(f"\nEvery node accepts the new key {_SOON}.")
     if until:
-        end = f"The Cluster page shows who still uses it. To revoke it now: {_PROGRAM} -end-old{places.flags}"
+        end = f"The Cluster page shows who still uses the old key. To revoke it now: {_PROGRAM} -end-old{places.flags}"
         print(f"The old key stays valid until {until.astimezone():%-d %b %Y, %H:%M}. {end}")
     if others:
         print(f"You don't need to update {places.config.name} on {others}: all nodes read the new key from storage.")
@@ -146,7 +146,9 @@ def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
         )
     if found:
         raise Conflict(f"several API keys match. Name the key to rotate after 'api-key', one of: {names}")
-    raise NotFound(f"there is no API key for '{purpose}', only for {names}; to create one, add -new")
+    raise NotFound(
+        f"there is no API key for '{purpose}'. The existing keys are for: {names}. To create a new key, add -new"
+    )
 
 
 async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: str, *command: str) -> bool:
@@ -169,7 +171,8 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
                 return False
             if identity_from_json(identity).format < formats.REPLACED_API_KEYS:
                 raise Conflict(
-                    f"cluster-wide key rotation requires this release on every node; upgrade all nodes first{remedy}"
+                    "the API key can't be rotated cluster-wide until every node runs this release of ACME Manager; "
+                    f"upgrade all nodes first{remedy}"
                 )
             async with noted(config.vault, HostCommand(*command)):
                 await ReplacedKeys(storage, prefix).change(change)

@@ -52,7 +52,7 @@ async def back_up(config: Config, flags: Flags, file: Path) -> None:
     print(f"{file} written and verified; {said}", file=beside(file))
     print(
         f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
-        "those up separately, and store the backup's private key apart from both.",
+        "those files up separately. Store the private key that decrypts the backup away from both backups.",
         file=beside(file),
     )
 

@@ -94,7 +94,10 @@ def _run(flags: InitFlags) -> int:
     places.require_writable()
     files = Files(places, Questions(flags, Dialogue(given=environment(flags.variables))))
     if not places.config.exists():
-        print(f"This creates {places.config} and its secret files. Press Enter to accept a [default].")
+        print(
+            f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept "
+            "the default answer shown in [brackets]."
+        )
         works = files.works(files.create(), new=True)
         print(files.next_steps(runs=works and start_service(places, files.questions.dialogue, "yes" * flags.start)))
     elif flags.tells or flags.storage or load(places.config, places.variables()).locked_out:
@@ -179,7 +182,10 @@ class Files:
             print(f"Changed: {', '.join(self.written)}" if self.written else "Nothing had to be changed.")
         _explain_restriction(private_issuers)
         if names and text != before:
-            print(f"\nThe server reloads the file within 30 seconds, and orders a certificate for {', '.join(names)}.")
+            print(
+                "\nThe server reloads its configuration within 30 seconds, and orders a certificate for "
+                f"{', '.join(names)}."
+            )
             print("If the order fails, the Overview page in the web UI shows why.")
         if self.written and (others := other_members(config.common.ring_members)):
             new = {"common": config.locked_out, "tls": flags.tls or names, "issuer": flags.about_ca or private_issuers}
@@ -322,7 +328,10 @@ def _with_tls(text: str, config: Config) -> str:
             "other nodes already use TLS. Instead of running init -tls, copy the 'tls' section of config.yml and "
             "any -server.tls-* flags from one of those nodes to this node",
         )
-    print("Plain HTTP keeps working. The Overview page lists the clients that used it in the last 24 hours.")
+    print(
+        "Plain HTTP keeps working after TLS is enabled. The Overview page in the web UI lists the clients that "
+        "used plain HTTP in the last 24 hours."
+    )
     return with_value(with_value(text, ("tls", "secret"), _new_secret()), ("tls", "allow_plain_http"), True)
 
 

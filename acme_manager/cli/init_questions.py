@@ -75,11 +75,16 @@ class InitFlags(NewKeyFlags):
     contact: str = flag("contact", "", "Contact email address for the account at the CA.")
     ca: str = flag("ca", "", f"ACME CA to use: {', '.join(CAS)}, or the URL of an ACME directory.")
     ca_bundle: str = flag(
-        "ca-bundle", "", "File with the root certificate of the CA's HTTPS endpoint, if it is not publicly trusted."
+        "ca-bundle",
+        "",
+        "PEM file with the root certificate for verifying HTTPS connections to the CA. Only needed if the CA's "
+        "HTTPS certificate is not publicly trusted.",
     )
-    issuer: str = flag("issuer", "", "Issuer name for the CA, used in config.yml and in API requests.")
+    issuer: str = flag("issuer", "", "Name to give this CA. config.yml and API requests use it as the issuer name.")
     eab_kid: str = flag(
-        "eab-kid", "", "Key ID for External Account Binding (EAB). Put the HMAC key in the variable EAB_HMAC."
+        "eab-kid",
+        "",
+        "Key ID for External Account Binding (EAB). Put the HMAC key in the environment variable EAB_HMAC.",
     )
     challenge: str = flag(
         "challenge", "", f"Domain validation method: {HTTP}, or a DNS provider from 'acme-manager-server -dns.list'."
@@ -110,7 +115,7 @@ class InitFlags(NewKeyFlags):
         "",
         "File with additional environment variables, one NAME=VALUE per line. '-' reads standard input.",
     )
-    start: bool = flag("start", False, "Start the systemd service afterwards without asking.")
+    start: bool = flag("start", False, "Start the systemd service after the setup, without asking for confirmation.")
     check: bool = flag(
         "check", True, "Test the settings against the CA, storage and the DNS provider. -check=false skips the tests."
     )

@@ -76,12 +76,15 @@ def _run(flags: JoinFlags, host: str) -> int:
     there = bool(wanted) and places.set_service_flags(wanted)
     print(f"\nWritten: {', '.join(map(str, [*written, *([places.defaults] if there else [])]))}")
     if config.embedded and not StorageFolder(config.embedded.path).is_new:
-        print("\nThis host has storage data from an earlier installation. Moving it aside so the host can join.")
+        print(
+            "\nThis host has storage data from an earlier installation. The old data is being moved aside, "
+            "not deleted, so that the host can join the cluster."
+        )
         storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
     if wanted and places.defaults and not there:
         print(f"{places.defaults} was not changed. Add these flags to FLAGS in that file: {shlex.join(wanted)}")
     if missing := [one for one in bundle.elsewhere if not Path(one).exists()]:
-        print(f"Copy these files from another node to this host: {', '.join(missing)}")
+        print(f"Copy these files from another node to the same paths on this host: {', '.join(missing)}")
     place = f" in FLAGS of {places.defaults}" if places.has_service else ""
     if other.url.startswith("https:") and not (config.tls.is_on or any(_HAS_TLS in one for one in (*present, *wanted))):
         print(f"If the other nodes use {_HAS_TLS}* flags, copy their TLS files and set the same flags{place}.")

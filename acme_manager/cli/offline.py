@@ -54,8 +54,8 @@ async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
     print(f"{sums}. Nothing has been changed.")
     if totals.totals[CleanupAction.REVOKE]:
         print(
-            "The number to revoke is an upper limit: the real cleanup skips certificates that are already revoked or "
-            "still in use."
+            "The real cleanup may revoke fewer certificates than this dry run shows: it skips certificates that are "
+            "already revoked or still in use."
         )
 
 
