@@ -25,11 +25,11 @@ common:
   # verify: true
   # reload: false                      # true: reload services that serve an outdated certificate (needs cmd_enabled)
 
-  # Discovery: report certificates on this host that ACME Manager doesn't manage to the server's Discovery page.
+  # Discovery: find certificates on this host that ACME Manager doesn't manage. The web UI lists them under Discovery.
   # discover: true
 
   # Hooks: pre_cmd_run runs before a change on the server, and post_cmd_run after certificate files have changed.
-  # Commands run without a shell, unless cmd_shell is true. Timeouts are in seconds.
+  # Hook commands run without a shell, unless cmd_shell is true. Timeouts are in seconds.
   cmd_enabled: true
   # cmd_shell: false
   # pre_cmd_run: /usr/local/bin/before-certificates

@@ -5,7 +5,7 @@
 
 common:
   # SHA-256 of the admin API key in hex: printf %s "$API_KEY" | sha256sum
-  # Creating tokens requires this key, or a key in api_keys. Default: none.
+  # Creating API tokens requires the admin API key, or a key listed in api_keys. Default: none.
   api_key_hash: "2c70e12b7a0646f92279f427c7b38e7334d8e5389cff167a1dc30e73f826b683"
 
   # Separate API keys for several administrators. The audit log shows a key's purpose with every action that uses the
@@ -33,7 +33,7 @@ common:
   # cert_timeout: 240
 
   # Renewals start only during renewal_windows, and never during renewal_freezes. Each entry gives days, hours or both,
-  # in the time zone renewal_timezone. A certificate that would otherwise expire is renewed anyway.
+  # in the time zone renewal_timezone. A certificate that is about to expire is renewed at any time.
   # docs/configuration.md explains the syntax.
   # renewal_windows: ["mon-fri 08:00-16:00"]
   # renewal_freezes: ["12-20..01-06", "fri 12:00-24:00"]
@@ -62,8 +62,9 @@ common:
   # Addresses of all cluster nodes, including this node. The flag -ring.join-members takes precedence.
   # ring_members: ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
-  # Receivers of alert notifications: docs/notifications.md. `to` and `signing_secret` take a value, or a reference:
-  # env:NAME, file:/PATH or vault:PATH#FIELD. Default: none.
+  # Receivers of alert notifications (docs/notifications.md). `to` is the receiver's address. Write `to` and
+  # `signing_secret` directly, or as a reference to a secret: env:NAME, file:/PATH or vault:PATH#FIELD.
+  # By default, there are no receivers.
   notifications:
     - name: operations
       to: vault:notifications#operations
@@ -86,7 +87,7 @@ common:
   # http_client_debug: false
 
   # Allow each owner at most rate_limit_max_requests orders for the same certificate within rate_limit_window.
-  # An API token can have its own values for these two settings.
+  # An API token can override rate_limit_window and rate_limit_max_requests.
   # rate_limit_enabled: false
   # rate_limit_window: 1h
   # rate_limit_max_requests: 1
@@ -135,8 +136,8 @@ issuer:
     # "ISRG Root X1". Default: none.
     # preferred_chain: ""
 
-    # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited. CAA records
-    # must also allow these fallback CAs.
+    # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited. The domains'
+    # CAA records must also allow these fallback CAs.
     # fallback: [sectigo]
 
     # The CA's rate limits, which the server stays within: letsencrypt, letsencrypt-staging or none, or a preset with
@@ -164,7 +165,7 @@ issuer:
   # An internal ACME CA, such as step-ca.
   internal:
     ca_dir_url: https://ca.internal.example/acme/directory
-    # File with CAs to trust for this issuer, in addition to the system's. Default: none.
+    # File with CA certificates to trust for this issuer, in addition to the system trust store. Default: none.
     # ca_bundle: /etc/acme-manager/internal-ca.pem
 
   # A private CA: a role of the Vault or OpenBao PKI engine (docs/client-certificates.md). `engine` is the mount path.
@@ -234,7 +235,8 @@ issuer:
 #   approval: false                          # true lets clients without EAB credentials request approval
 #   longest_wait: 20                         # maximum seconds that a request waits for its certificate
 
-# TLS of the API, the same on every node: docs/tls.md. The flags -server.tls-* take precedence. Default: none.
+# TLS settings for the API (docs/tls.md). Use the same settings on every node.
+# The flags -server.tls-* take precedence. Default: none.
 # tls:
 #   secret: "y0mFr5yZ8yyZJgkCqvrvB7VcbFQUqS3mKdTqMWEEYBo="    # openssl rand -base64 32: the server's TLS key is derived from it
 #   names: [acme-manager.example.com]        # the server orders its own certificate for these names. Default: none
@@ -246,7 +248,7 @@ issuer:
 #   # key_file: /etc/acme-manager/server.pem
 
 storage:
-  # Vault or OpenBao; config/vault-policy.hcl is the policy that the AppRole needs.
+  # Storage in Vault or OpenBao. The server logs in with an AppRole, which needs the policy in config/vault-policy.hcl.
   vault:
     url: "https://vault.example.com"
     role_id: "your-vault-role-id"
@@ -257,13 +259,14 @@ storage:
     # mount_path: "approle"          # where the AppRole method is mounted
 
     # If secret_id is a response-wrapping token, set this to the Vault path that created the token.
-    # Leave it unset (the default) if secret_id is a plain secret ID.
+    # Leave secret_id_response_wrapping_path unset (the default) if secret_id is a plain secret ID.
     # secret_id_response_wrapping_path: auth/approle/role/acme-manager/secret-id
 
     # Allow an http URL for a Vault on another host. Private keys then cross the network unencrypted. Default: false
     # allow_plain_http: true
 
-    # File with CAs to trust for the Vault server. Default: the file in BAO_CACERT or VAULT_CACERT, or the system's.
+    # File with CA certificates to trust for the Vault server. Default: the file in BAO_CACERT or VAULT_CACERT, or
+    # else the system trust store.
     # ca_file: /etc/acme-manager/vault-ca.pem
 
     # Requests to Vault: the number of retries, and the shortest and longest pause between attempts, in seconds.

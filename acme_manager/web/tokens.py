@@ -155,7 +155,8 @@ async def rotate(viewer: Viewer, form: Form) -> Response:
     if not viewer.admin:
         if old.expires == NEVER:
             raise InvalidRequest(
-                "team members can't obtain a token that never expires: use Replace, and set 'Valid for'"
+                "this token never expires, so only an administrator can rotate its secret: choose Replace instead, "
+                "and set 'Valid for'"
             )
         services().tokens.check_lifetime(old)
         if not (host_of(old) and old.scope == (Scope.READ,)):  # a host is found by the purpose of its token

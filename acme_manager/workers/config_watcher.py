@@ -67,15 +67,15 @@ class ConfigWatcher:
         self._error = gauge(
             "error", "1 while config.yml or .env has errors, so that this node keeps its previous configuration"
         )
-        self._restart = gauge("restart_required", "1 while config.yml requires a restart of this node to be applied")
+        self._restart = gauge("restart_required", "1 while this node must be restarted to apply changes in config.yml")
         self._taken = gauge("last_reload_timestamp_seconds", "Unix time at which the current configuration was loaded")
         self._hash = gauge(
             "hash", "Hash of the current config.yml without secret_id: the same on nodes that use the same file"
         )
         self._objections = gauge(
             "objections",
-            "Configuration warnings: values in config.yml and .env that the server runs with, but -config-check "
-            "rejects",
+            "Number of invalid values in config.yml and .env that the server tolerates. If above 0, run "
+            "acme-manager-server -config-check, and correct the values that it lists",
         )
         self._exposed = gauge("exposed", "Number of this node's files that contain secrets and are world-readable")
         self._locked_out = gauge(
