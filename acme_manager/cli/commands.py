@@ -29,7 +29,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     """A program, or one of its commands, with everything that its help shows.
 
     `flags_class` is a `module:Class` reference, so that only the command in use is imported. Without it, a command
-    accepts the flags of its parent, and its help shows those in `shown_flags`.
+    accepts the flags of its parent. If `shown_flags` is set, the help shows only those flags.
     """
 
     name: str
@@ -173,7 +173,7 @@ def help_text(invocation: Invocation, *, all_flags: bool) -> str:
     command, declared = invocation.path[-1], invocation.declared_flags
     if all_flags:
         shown = list(declared)
-    elif command.flags_class:
+    elif command.flags_class and not command.shown_flags:
         shown = [flag for flag in declared if flag.common]
     else:
         shown = [flag for flag in declared if flag.name in command.shown_flags]

@@ -33,8 +33,14 @@ _STORAGE = Command(
     shown_flags=_NODE_FLAGS,
     manual_page="storage.md",
     commands=(
-        _storage_command(
-            "status", "Show the storage nodes and their problems.", "The exit code is 1 if there is a problem."
+        Command(
+            name="status",
+            summary="Show the storage nodes and their problems.",
+            details="The exit code is 1 if there is a problem.",
+            examples=("", "-json"),
+            flags_class="acme_manager.cli.storage_status:StatusFlags",
+            shown_flags=(*_NODE_FLAGS, "json"),
+            manual_page="storage.md",
         ),
         _storage_command(
             "create",

@@ -15,6 +15,7 @@ from acme_manager.cli.dialogue import beside, talk
 from acme_manager.cli.goflags import split_arguments
 from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.cli.server_user import act_as_server, as_invoker, in_folder, open_named
+from acme_manager.cli.storage_status import StatusFlags, as_json, as_text
 from acme_manager.clock import SystemClock
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Config, Flags
@@ -41,8 +42,8 @@ _RESTORED = 60.0  # seconds
 
 def main(words: Sequence[str]) -> int:
     """Run a storage command, and return its exit code. `read_command_line` has checked the words."""
-    (action, *arguments), flag_words = split_arguments(Flags, words)
-    flags = INSTALLED_SERVER.read(Flags, PROGRAM, flag_words)
+    (action, *arguments), flag_words = split_arguments(StatusFlags, words)
+    flags = INSTALLED_SERVER.read(StatusFlags if action == "status" else Flags, PROGRAM, flag_words)
     return talk(lambda: trio.run(_run, action, arguments, flags))
 
 
@@ -66,9 +67,10 @@ async def _run(action: str, arguments: list[str], flags: Flags) -> int:
             raise _not_answering(node.folder.path)
         match action:
             case "status":
-                told, well = await administration.describe(node, keeper)
-                print(*told, sep="\n")
-                return 0 if well else 1
+                status = await administration.read_status(node, keeper)
+                wants_json = isinstance(flags, StatusFlags) and flags.json
+                print(as_json(status) if wants_json else as_text(status, on_terminal=sys.stdout.isatty()))
+                return 0 if status.healthy else 1
             case "create":
                 missing = await administration.create(node)
                 print("Storage was created" + (f"; {listed(missing)} can join it later" if missing else ""))

@@ -259,8 +259,17 @@ _log = structlog.get_logger(__name__)
 _CREATION = 90.0  # seconds
 
 
-async def describe(node: StorageNode, keeper: Keeper) -> tuple[Sequence[str], bool]:
-    """Return lines about the nodes and what is wrong with them, and whether all is well."""
+class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The health of the storage cluster. `servers` is empty while the cluster has no leader."""
+
+    healthy: bool
+    summary: str
+    failure_tolerance: int = 0
+    servers: Sequence[RaftServer] = ()
+
+
+async def read_status(node: StorageNode, keeper: Keeper) -> StorageStatus:
+    """Return the state of all storage nodes, or the reason why the cluster does not report it."""
     try:
         state = await read_state(keeper)
     except (NoResponse, ErrorResponse):
@@ -268,16 +277,17 @@ async def describe(node: StorageNode, keeper: Keeper) -> tuple[Sequence[str], bo
         peers, place, own = await node.peers().look(), node.place, node.folder.completed
         if own is None:
             why = why_wait(place.host, place.members, peers, node.folder.without)
-            return [why or "the storage is being created"], False
-        return [minority(place.host, own.cluster, own.forced, peers)], False
-    found = []
-    for server in sorted(state.servers.values(), key=lambda one: one.address):
-        health = "healthy" if server.healthy else f"down or lagging, last contact {server.last_contact} ago"
-        found.append(f"{server.host}\t{server.status}\tOpenBao {server.version}\t{health}")
+            return StorageStatus(healthy=False, summary=why or "the storage is being created")
+        return StorageStatus(healthy=False, summary=minority(place.host, own.cluster, own.forced, peers))
     tolerance = state.failure_tolerance
     spare = f"{tolerance} of these nodes can fail before writes stop" if tolerance else ""
     trouble = risk(state.servers.values(), tolerance)
-    return [*found, trouble or spare or "No fault tolerance: writes stop if any node fails"], state.healthy
+    return StorageStatus(
+        healthy=state.healthy,
+        summary=trouble or spare or "No fault tolerance: writes stop if any node fails",
+        failure_tolerance=tolerance,
+        servers=sorted(state.servers.values(), key=lambda server: server.address),
+    )
 
 
 async def create(node: StorageNode) -> Sequence[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pyrage
@@ -35,6 +36,8 @@ async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path)
         for node in cluster.nodes:
             assert "written and verified" in await cluster.command(node, "storage", "snapshot", str(snapshot))
         assert "1 of these nodes can fail" in await cluster.command(two, "storage", "status")
+        status = json.loads(await cluster.command(two, "storage", "status", "-json"))
+        assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
         await eventually(lambda: is_noted(one, "storage.snapshot", by="system"), within=2 * PATIENCE)
         later = await until_written(one)
         said = await cluster.command(two, "storage", "restore", str(snapshot))
