@@ -147,7 +147,7 @@ groups:
           severity: warning
         annotations:
           summary: "The private key of {{ $labels.domain }} was exposed"
-          description: "The key was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate, which generates a new key. Then, on the certificate's page, revoke the earlier versions that are still valid."
+          description: "The key was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate, which generates a new key. Then, on the certificate's page, revoke the earlier versions (certificates with the old key) that are still valid."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-private-key-may-be-compromised'
 
       # Detected from the CRLs of CAs that don't support ACME Renewal Information (ARI).
@@ -171,7 +171,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} certificates have not been revoked yet"
-          description: "The revocations were requested, but the CA has not responded for hours. Check that the CA is reachable. The leader retries until the CA responds. To list the certificates, run `journalctl -u acme-manager -g 'not revoked yet'` on the leader."
+          description: "The revocations were requested, but the CA has not responded for hours. Check that the CA is reachable. The cluster leader retries the revocations until the CA responds. To list the certificates, run `journalctl -u acme-manager -g 'not revoked yet'` on the leader."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#revocations-are-waiting-for-the-ca'
 
   - name: acme-manager-cluster
@@ -198,7 +198,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} ACME Manager nodes claim to be the leader"
-          description: "More than one node has reported the leader role for two minutes. Compare `/ring` on both nodes. If they belong to different clusters, give each cluster its own Prometheus job. Otherwise, check the clocks and the `storage` settings of both nodes. Only one of the two can write to storage."
+          description: "More than one node has reported the leader role for two minutes. Compare the member lists at `/ring` on both nodes. If the nodes belong to different clusters, Prometheus is mixing their metrics: give each cluster its own Prometheus job. Otherwise, check the clocks and the `storage` settings of both nodes. Meanwhile, only one of the two nodes can write to storage."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#two-nodes-claim-to-be-the-leader'
 
       - alert: LeaderUnreachable
@@ -209,7 +209,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't reach the leader"
-          description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes, also as client certificates if `-server.tls-client-ca-file` is set."
+          description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes. If `-server.tls-client-ca-file` is set, that file must contain their CA."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#this-node-cant-reach-the-leader'
 
       - alert: QuorumLost
@@ -245,7 +245,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use its storage"
-          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is newer than the node's version, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. With embedded storage, stop the node, run `acme-manager-server storage reset`, and start it again. To switch the whole cluster to this node's storage instead, see \"Backups\" in the manual: data that is missing from that storage is lost."
+          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. With embedded storage, stop the node, run `acme-manager-server storage reset`, and start it again. To switch the whole cluster to this node's storage instead, see \"Backups\" in the manual: data that is missing from that storage is lost."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-node-cant-use-the-clusters-storage'
 
       - alert: StorageWentBack
@@ -256,7 +256,7 @@ groups:
           severity: warning
         annotations:
           summary: "Vault was restored from a snapshot"
-          description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renew certificates that reverted to an older version, and request lost certificates again."
+          description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renewals and new certificates from after the snapshot are lost: renew or request those certificates again."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#storage-was-restored-from-a-snapshot'
 
       # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with -backup.interval.
@@ -354,7 +354,7 @@ groups:
           severity: warning
         annotations:
           summary: "Gossip traffic of {{ $labels.instance }} is not encrypted"
-          description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key with `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. After each step, wait until every node has logged `configuration applied`."
+          description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key with `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. KEY is the new key, and `plaintext` is a literal word. After each step, wait until every node has logged `configuration applied`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#gossip-traffic-between-the-nodes-is-not-encrypted'
 
       - alert: ApiUnencrypted

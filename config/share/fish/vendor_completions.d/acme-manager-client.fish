@@ -33,7 +33,7 @@ complete -c acme-manager-client -o import -r -d 'Import certificates and keys fr
 complete -c acme-manager-client -o json -d 'Print JSON instead of tables.'
 complete -c acme-manager-client -o log.format -x -d 'Log format: logfmt or json. Anything else means logfmt.'
 complete -c acme-manager-client -o log.level -x -d 'Log level: debug, info, warn or error. Anything else means info.'
-complete -c acme-manager-client -o password-file -r -d 'For -import and report: file with the password of PKCS#12 files and encrypted keys.'
+complete -c acme-manager-client -o password-file -r -d 'File with the password of the PKCS#12 files and encrypted keys that -import and the report command read.'
 complete -c acme-manager-client -o server.http-read-header-timeout -x -d 'Seconds a client may take to send a request for /metrics.'
 complete -c acme-manager-client -o server.http-read-timeout -x -d 'Seconds that a connection for /metrics may be idle.'
 complete -c acme-manager-client -o server.listen-address -x -d 'Address to serve /metrics on: host:port, or :port. Empty: disabled.'
