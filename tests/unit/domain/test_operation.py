@@ -62,7 +62,7 @@ def test_a_key_that_nobody_has_seen_yet_is_of_the_type_that_was_asked_for() -> N
 
 @pytest.mark.parametrize("field", ["issuers", "owners", "names", "key_types", "serials", "labels"])
 def test_a_script_whose_variable_is_empty_selects_nothing(field: str) -> None:
-    with pytest.raises(InvalidRequest, match=f"'{field}' has an empty text"):
+    with pytest.raises(InvalidRequest, match=f"'{field}' has an empty value"):
         check_selector(Selector(**{field: ("x", " ")}))  # type: ignore[arg-type]
 
 
