@@ -123,7 +123,12 @@ async def enter(session: Session, target: str) -> Response:
     """Give the browser its session, and send it to a page."""
     request = current_request()
     logins().outcomes.labels("ok").inc()
-    _log.info("logged in", name=session.name, proof=session.proof.value, ends=session.ends.isoformat())
+    _log.info(
+        "logged in (proof is the login method, ends is when the session expires)",
+        name=session.name,
+        proof=session.proof.value,
+        ends=session.ends.isoformat(),
+    )
     response = go_to(target or "./")
     left = (session.ends - services().clock.now()).total_seconds()
     set_cookie(response, COOKIE, await services().sessions.seal(session), max(1, int(left)))
@@ -303,7 +308,7 @@ async def _is_settled() -> bool:
 async def change_owner(viewer: Viewer, form: Form) -> Response:
     """Go on as another owner, of those whose groups the user is in."""
     if viewer.session is None:
-        raise LoginDenied("to switch to another owner, log in with single sign-on (SSO) first")
+        raise LoginDenied("to act as another owner (user or team), log in with single sign-on (SSO) first")
     return await enter(services().sessions.as_owner(viewer.session, form["owner"]), own_page(form["next"]))
 
 

@@ -237,7 +237,9 @@ async def start(_viewer: Viewer, form: Form) -> Response:
     total = len((await known.survey(draft.chosen, draft.params)).left)
     if form[_TYPED].replace(",", "").replace(" ", "") != str(total):
         raise InvalidRequest(
-            f"the selection currently has {count(total, 'certificate')}: type {total} to confirm", _TYPED
+            f"the number you typed does not match the selection, which now has {count(total, 'certificate')}: "
+            f"check the selection, then type {total} to confirm",
+            _TYPED,
         )
     begun, _ = await begin_noted(draft.chosen, draft.params)
     return go_to("operation", id=begun.id, said="started")

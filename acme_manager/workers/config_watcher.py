@@ -65,17 +65,19 @@ class ConfigWatcher:
 
         self._reloads = ExactCounter("acme_manager_config_reload", "Configuration changes that were applied", registry)
         self._error = gauge(
-            "error", "1 while config.yml or .env has errors, so that this node keeps its previous configuration"
+            "error", "1 if config.yml or .env has errors (this node then keeps its previous configuration), otherwise 0"
         )
         self._restart = gauge("restart_required", "1 while this node must be restarted to apply changes in config.yml")
         self._taken = gauge("last_reload_timestamp_seconds", "Unix time at which the current configuration was loaded")
         self._hash = gauge(
-            "hash", "Hash of the current config.yml without secret_id: the same on nodes that use the same file"
+            "hash",
+            "Hash of the current config.yml, ignoring the Vault secret_id setting. Nodes with the same "
+            "configuration have the same hash",
         )
         self._objections = gauge(
             "objections",
-            "Number of invalid values in config.yml and .env that the server tolerates. If above 0, run "
-            "acme-manager-server -config-check, and correct the values that it lists",
+            "Number of invalid values in config.yml and .env that don't stop the server from running. If above 0, "
+            "run acme-manager-server -config-check, and correct the values that it lists",
         )
         self._exposed = gauge("exposed", "Number of this node's files that contain secrets and are world-readable")
         self._locked_out = gauge(
@@ -100,7 +102,7 @@ class ConfigWatcher:
             if seen != self._settings.config:
                 await trio.sleep(_SETTLED)
                 if await self._see() != seen:
-                    _log.info("configuration is still being written, reading it again on the next run")
+                    _log.info("configuration is still being written, reading it again at the next check for changes")
                     self._rings -= asked  # the answer is for the next run as well
                     return False
             if not isinstance(seen, Config):
@@ -183,7 +185,11 @@ class ConfigWatcher:
         trouble = (*refused, *postponed)
         news, self._said = trouble != self._said, trouble
         for one in refused if news else ():
-            _log.warning("configuration not applied, keeping the old one", where=one.where, err=one.message)
+            _log.warning(
+                "configuration not applied, keeping the old one until this error is fixed",
+                where=one.where,
+                err=one.message,
+            )
         if postponed and news:
             why = "configuration not applied: restart this node to apply the changes"
             _log.warning(why, changed=self._settings.postponed)

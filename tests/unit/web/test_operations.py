@@ -43,7 +43,10 @@ async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed
         again = await admin.submit(confirm, typed="3")
         assert (again.status, again.wrong()) == (
             400,
-            {"typed": "the selection currently has 2 certificates: type 2 to confirm"},
+            {
+                "typed": "the number you typed does not match the selection, which now has 2 certificates: "
+                "check the selection, then type 2 to confirm"
+            },
         )
         begun = await admin.submit(again.form("operation-start"), typed="2")
         assert begun.goes_to == "operation?id=1&said=started"

@@ -105,8 +105,8 @@ async def test_files_that_can_not_be_read_change_nothing_and_are_complained_of_o
 ) -> None:
     stage = Stage(FIRST)
     told = [
-        "configuration not applied, keeping the old one issuer is empty",
-        "configuration not applied, keeping the old one common is wrong",
+        "configuration not applied, keeping the old one until this error is fixed issuer is empty",
+        "configuration not applied, keeping the old one until this error is fixed common is wrong",
     ]
     assert await stage.look(BROKEN) == told
     assert await stage.look(BROKEN) == []
@@ -130,7 +130,7 @@ async def test_a_part_that_is_not_ready_keeps_all_others_back_until_it_is(
         else "storage.vault the new login fails"
     )
     *_, line = await stage.look(SECOND)
-    assert line.split() == f"configuration not applied, keeping the old one {why}".split()
+    assert line.split() == f"configuration not applied, keeping the old one until this error is fixed {why}".split()
     assert (stage.settings.config, stage.figures()) == (FIRST, (0, 1, 0))
     stage.part.trouble, stage.part.patience = None, 0.0
     *_, line = await stage.look()
@@ -156,7 +156,9 @@ async def test_a_file_that_is_being_written_is_left_alone_until_the_next_look(
 ) -> None:
     half = attrs.evolve(SECOND, issuers={})
     stage = Stage(half, SECOND)
-    assert await stage.look() == ["configuration is still being written, reading it again on the next run"]
+    assert await stage.look() == [
+        "configuration is still being written, reading it again at the next check for changes"
+    ]
     assert (stage.settings.config, stage.figures()) == (FIRST, (0, 0, 0))
     stage.files = [BROKEN, SECOND]
     await stage.look()
