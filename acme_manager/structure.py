@@ -342,7 +342,7 @@ async def exactly(stream: trio.SocketStream, count: int) -> bytes:
     while len(octets) < count:
         more = await stream.receive_some(count - len(octets))
         if not more:
-            raise ConnectionResetError("it closed the connection without a response")
+            raise ConnectionResetError("the remote host closed the connection without a response")
         octets += more
     return bytes(octets)
 

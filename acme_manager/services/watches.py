@@ -214,7 +214,7 @@ class ClockWatch:
             jump=f"{span(abs(step))} {'ahead' if step > 0 else 'back'}",
             remedy=(
                 "Run timedatectl. If the time is right, no action is needed. If the clock is ahead, correct it within "
-                "a day, or API tokens are deleted before they have really expired"
+                "a day. After that, the server deletes API tokens that only look expired because of the wrong time"
             ),
         )
         self._nodes.clear()

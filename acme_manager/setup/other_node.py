@@ -159,8 +159,9 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             path = places.folder / name
             if not path.resolve().is_relative_to(places.folder.resolve()):
                 raise InvalidRequest(
-                    f"the invitation contains {name}, which is outside the configuration directory; "
-                    "run `acme-manager-server invite` again on a running node",
+                    f"the invitation was rejected, because it would write the file {name} outside the configuration "
+                    "directory. It may have been altered: run `acme-manager-server invite` on a running node to "
+                    "create a new invitation",
                     "code",
                 )
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -168,7 +169,10 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         written += [(places.env, self.env.replace(old, new)), (places.config, self.config.replace(old, new))]
         taken = [str(path) for path, content in written if path.exists() and path.read_bytes() != content]
         if taken:
-            raise Conflict(f"{', '.join(taken)} would be overwritten: move the files away, then invite this node again")
+            raise Conflict(
+                f"{', '.join(taken)} would be overwritten: move the files away, then run "
+                "`acme-manager-server invite` on a running node, and join with the new invitation"
+            )
         for path, content in written:
             write(path, content)
         return [path for path, _ in written]

@@ -95,7 +95,11 @@ class VaultClient:
                     self._tell("storage request failed", need, error)
                     said = in_our_words(error, need)
                     was_full = self._disk_full and not full
-                    raise (StorageUnavailable(f"{said}, after its disk was full") if was_full else said) from error
+                    raise (
+                        StorageUnavailable(f"{said}. The storage disk was full earlier: check its free space")
+                        if was_full
+                        else said
+                    ) from error
                 doubtful = True
                 self._tell("storage request will be retried", need, error, retry_in=pause)
             else:

@@ -459,8 +459,8 @@ class KeptRefusal(msgspec.Struct, frozen=True, kw_only=True):
                 new.write(msgspec.json.encode(msgspec.structs.replace(self, mark=self._mark(credentials))))
         except OSError as error:
             _log.warning(
-                "can't save a rejected Vault login to disk; after a restart, the same credentials are tried again "
-                "immediately. Check the file's permissions and free disk space",
+                "can't record on disk that Vault rejected the credentials; a restart retries them immediately, which "
+                "may make Vault lock out the AppRole. Check the file's permissions and free disk space",
                 file=str(file),
                 error=str(error),
             )

@@ -100,4 +100,11 @@ async def read_or_make(
 
 def in_time() -> AbstractContextManager[object]:
     """Raise StorageUnavailable if it takes too long to read what somebody waits for."""
-    return ending_after(_PATIENCE, StorageUnavailable(f"storage did not answer within {_PATIENCE:g} s", 2.0))
+    return ending_after(
+        _PATIENCE,
+        StorageUnavailable(
+            f"storage did not answer within {_PATIENCE:g} s: try again. If this persists, see the alerts on the "
+            "Overview page",
+            2.0,
+        ),
+    )

@@ -361,8 +361,8 @@ class ActiveNode:
             self._reached.add(self._address)
         elif self._address not in {self._url, *self._reached}:
             _log.warning(
-                "can't reach the active OpenBao node directly, so reads may return outdated data; upgrade OpenBao to "
-                "2.7",
+                "can't reach the active OpenBao node directly, so reads may return outdated data. Make that address "
+                "reachable from this node, or upgrade to OpenBao 2.7 or later, which needs no direct connection",
                 unreachable=self._address,
             )
             self._address, self._until = self._url, trio.current_time() + _OTHERWISE

@@ -295,7 +295,7 @@ class VaultStorage(Storage):
                 raise
             _log.warning(
                 "can't check whether storage is writable, because the Vault policy denies the test request; add the "
-                "missing permission",
+                "permission shown in the reason field to the policy",
                 reason=error,
             )
         except ErrorResponse as refusal:

@@ -408,8 +408,8 @@ def _owned(viewer: Viewer, form: Form) -> CertificateId:
     id = wanted(viewer, form.sent)
     if not may_have_key(viewer, id.owner):
         raise Denied(
-            "only the owner can download a private key, not even administrators: log in with a token of the"
-            " certificate's owner that has the scope 'read'"
+            "only the certificate's owner can download its private key; administrators can't. Log in with one of the "
+            "owner's tokens. The token needs the scope 'read'"
         )
     return id
 

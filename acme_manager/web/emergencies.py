@@ -65,7 +65,10 @@ async def lock_out_host(viewer: Viewer, form: Form) -> Response:
     plan = _plan(viewer, form)
     reason = revocation_reason(form["reason"])
     if form["known"] != _summary(plan):
-        raise Conflict("the host's tokens or certificates have changed: check the lists below, and confirm again")
+        raise Conflict(
+            "the host's tokens or certificates have changed since you opened this page, so nothing was revoked: "
+            "review the lists below, and submit the form again"
+        )
     if plan.hosts_sharing_tokens and not form.ticked("revoke_shared_tokens"):
         raise InvalidRequest(
             "select the checkbox to confirm that other hosts with the same token lose access too",
@@ -82,7 +85,10 @@ def _plan(viewer: Viewer, form: Form) -> LockOutPlan:
     current_request().audited = f"{owner}/{host}"
     viewer.require_manager(viewer.owner)
     if not viewer.manages(owner):
-        raise NotFound(f"there is no host '{host}' that you may lock out: check its name and owner on the Hosts page")
+        raise NotFound(
+            f"host '{host}' does not exist, or you lack permission to revoke its access: "
+            "check its name and owner on the Hosts page"
+        )
     return services().host_access.lock_out_plan(owner, host)
 
 

@@ -192,8 +192,8 @@ async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Respon
         tokens += services().host_codes.behind(report)
     if not (tokens and viewer.manages(tokens[0].username)):
         raise NotFound(
-            f"no host '{host}' was enrolled with the install command. To remove a host that was set up manually,"
-            " revoke its token on the Tokens page"
+            f"host '{host}' is unknown, or was not enrolled with the install command. To remove a host that was set "
+            "up manually, revoke its token on the Tokens page"
         )
     return await page(
         "host_remove.html",

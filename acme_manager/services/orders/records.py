@@ -162,9 +162,9 @@ class OrderRecords:
             await self._storage.destroy(key, range(1, (await self._storage.get(key)).version))
         except StorageDenied as error:  # these versions go with the record, once the order is finished
             _log.warning(
-                "a private key was pasted into a certificate request, and storage denied deleting the saved "
-                "copies; they are removed when the order finishes. Treat the pasted key as exposed, and replace "
-                "every certificate that uses it",
+                "a private key was pasted into a certificate request, so treat that key as exposed and replace "
+                "every certificate that uses it. Storage denied deleting the saved request, so the key stays in "
+                "storage until the order finishes",
                 key=key,
                 error=str(error),
             )

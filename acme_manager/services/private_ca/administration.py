@@ -128,7 +128,7 @@ class PrivateCas:
         else:
             problem = f"the PKI engine '{ca.path}' does not have its root certificate"
             advice = f"Import the root: vault write {ca.path}/issuers/import/cert pem_bundle=@root.pem"
-        raise Unavailable(f"issuer '{issuer}' has no trust bundle, because {problem}. {advice}", 60.0)
+        raise Unavailable(f"issuer '{issuer}' has no root certificates to download, because {problem}. {advice}", 60.0)
 
     async def revoke_pem(self, issuer: str, pem: str) -> Revoked:
         """Revoke the first certificate in a PEM text. Also raises InvalidRequest."""
@@ -307,9 +307,9 @@ class PrivateCas:
         for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
             if await self._depends_on(record, published, root):
                 raise Conflict(
-                    f"certificates in use, such as '{record.key}', still chain to {root.name}. "
-                    "Hosts would refuse them if that root were retired. "
-                    "Renew these certificates once the new root has started signing. If the root's key has leaked, "
+                    f"{root.name} can't be retired: certificates in use, such as '{record.key}', still chain to it, "
+                    "and hosts would refuse them. Wait until newly issued certificates chain to the new root, renew "
+                    "the older certificates, then try again. If the old root's key has leaked, "
                     "set 'force' and renew afterwards"
                 )
 
@@ -330,8 +330,9 @@ def _require_other_default(ca: EngineCa, published: Published, root: Authority) 
     for default in (authority for authority in published.authorities if authority.is_default):
         if _trusted_roots_of(default.certificate, published.authorities) == {root.certificate}:
             raise Conflict(
-                f"the default issuer of the PKI engine '{ca.path}' still chains to {root.name}. First make an issuer "
-                f"from another root the default: vault write {ca.path}/root/replace default=ISSUER"
+                f"{root.name} can't be retired: the default issuer of the PKI engine '{ca.path}' still chains to it. "
+                f"Choose a Vault issuer under another root (vault list {ca.path}/issuers), and make it the default: "
+                f"vault write {ca.path}/root/replace default=ISSUER"
             )
 
 

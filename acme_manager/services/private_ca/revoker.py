@@ -110,7 +110,9 @@ class CaRevoker:
         published = await self.rebuild_and_publish()
         listed = [ca.crl.serials for ca in published.authorities if ca.crl and ca.crl_scope == authority.crl_scope]
         if not listed or not entries.keys() <= listed[0]:
-            raise RevocationFailed(f"the CRL of {authority.name} does not list the serial numbers yet. Try again")
+            raise RevocationFailed(
+                f"the serial numbers that you revoked are not in the CRL of {authority.name} yet: repeat the revocation"
+            )
 
     async def rebuild_and_publish(self) -> Published:
         """Have the engine rebuild its CRLs, make all nodes serve them, and return them."""
@@ -158,4 +160,7 @@ class CaRevoker:
                 f"the PKI engine has not rebuilt the CRL. Allow 'read' on \"{self._path}/crl/rotate\" in the policy of "
                 f"the server's AppRole, check that {self._path}/config/crl has disable=false, and try again"
             )
-        return RevocationFailed(f"certificate {request.certificate.serial_number:x} is not in the CRL: {reason}")
+        return RevocationFailed(
+            f"the revocation is incomplete: certificate {request.certificate.serial_number:x} is not in the CRL, "
+            f"so clients still accept it. Cause: {reason}"
+        )

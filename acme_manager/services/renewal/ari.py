@@ -404,7 +404,8 @@ class CrlWorker:
             return
         issuer, at = revoked.actual_issuer, how.at
         _log.warning(
-            "certificate revoked by its CA, scheduling a replacement",
+            "certificate revoked by its CA, scheduling a replacement. Act only if leaked=true: the private key is "
+            "then compromised, so also replace other certificates that use that key",
             key=revoked.key,
             issuer=issuer,
             revoked=at,

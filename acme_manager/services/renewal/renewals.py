@@ -86,7 +86,13 @@ class RenewalMetrics:
         if self._renewed or self._causes or due:
             causes = {f"failed_{name}": count for name, count in sorted(self._causes.items())}
             facts = {"renewed": self._renewed, "failed": self._causes.total(), **causes}
-            _log.info("renewals", certificates=certificates, due=due, deferred=deferred, **facts)
+            _log.info(
+                "renewal summary (deferred: waiting for a CA rate limit)",
+                certificates=certificates,
+                due=due,
+                deferred=deferred,
+                **facts,
+            )
         self._causes.clear()
         self._renewed = 0
 

@@ -207,8 +207,8 @@ class Sightings:
         if certificate.protected_by:
             teams = ", ".join(f"'{team}'" for team in certificate.protected_by)
             raise InvalidRequest(
-                f"the certificate has a domain name that is protected by {teams}: ask that team or an administrator to "
-                "mark the certificate as ignored",
+                "you can't mark this certificate as ignored, because one of its domain names is reserved for another "
+                f"team (protected by {teams}): ask that team or an administrator to ignore the certificate",
                 "why",
             )
         if certificate.partly:
@@ -271,7 +271,7 @@ class Sightings:
             if one.about.certificate == certificate:
                 return self.current(one, access)
         raise NotFound(
-            "no source has reported this certificate recently, or you lack permission to view it: "
+            "discovery has not found this certificate recently, or you lack permission to view it: "
             "see the Discovery page for the current list"
         )
 

@@ -110,8 +110,9 @@ def _with_certificate(site: _Site, new_lines: str, new_file: str, reviewed: Sequ
             continue
         if _CHAIN.search(site.text):
             raise WebServerRefused(
-                f"the SSLCertificateChainFile in {site.path} would also apply to the new certificate: append that "
-                f"chain to {certificate.path}, remove the directive, and run the command again"
+                f"the SSLCertificateChainFile in {site.path} would give the new certificate the wrong chain: append "
+                f"the chain file to the existing certificate {certificate.path}, remove the directive, and run the "
+                "command again"
             )
         key = keys[index] if index < len(keys) else files[index]  # Apache matches them by their order
         blocks.append(f"\tSSLCertificateFile {files[index]}\n\tSSLCertificateKeyFile {key}\n")

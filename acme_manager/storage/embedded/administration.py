@@ -295,7 +295,7 @@ async def create(node: StorageNode) -> Sequence[str]:
     assert node.place is not None
     if node.folder.completed is not None:
         raise Conflict(
-            "this node has storage already, so there is nothing to create. To see its state, run "
+            "embedded storage is already initialized on this node. To see its state, run "
             "`acme-manager-server storage status`"
         )
     place, peers = node.place, await node.peers().look()
@@ -362,7 +362,7 @@ async def force_alone(node: StorageNode) -> None:
     _log.warning(
         "forcing a new storage cluster from this node's data alone; changes that only the other nodes have are lost",
         others=listed(node.place.others),
-        remedy=f"before you start another node again, move the contents of {node.folder.path} aside on that node",
+        remedy=f"on each of the other nodes, move the contents of {node.folder.path} aside before you start it",
     )
     node.folder.complete(replace(completed, forced=completed.forced + 1, alone=True))
 

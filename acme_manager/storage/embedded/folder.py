@@ -181,7 +181,10 @@ def _make(path: Path) -> None:
         raise EmbeddedStorageUnusable(f"{path} can't be created: {error.strerror}") from error
     except OSError as error:
         if shortage(error):
-            raise EmbeddedStorageFailed(f"{path} can't be used at the moment: {error.strerror}") from error
+            raise EmbeddedStorageFailed(
+                f"{path} can't be used at the moment: {error.strerror}. Free up disk space, memory or file "
+                "descriptors, as the error indicates, then try again"
+            ) from error
         raise EmbeddedStorageUnusable(f"{path} can't be used for storage: {why_not_written(error, path)}") from error
 
 
@@ -218,7 +221,10 @@ async def claimed(path: Path) -> AsyncIterator[int]:
             f"{path} can't be used: {error.strerror}. Check the directory's permissions and free disk space"
         ) from error
     try:
-        used = EmbeddedStorageFailed(f"{path} is in use by another server or its OpenBao; stop it first")
+        used = EmbeddedStorageFailed(
+            f"{path} is in use by another server process on this host, or by its OpenBao process; "
+            "stop that process first"
+        )
         with ending_after(_LOCK_WAIT, used):
             while not _locked(lock, path):  # noqa: ASYNC110 we can only poll
                 await trio.sleep(0.05)

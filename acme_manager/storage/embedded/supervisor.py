@@ -64,9 +64,9 @@ class Supervisor:
             while not self.usable.is_set():
                 if reason := self._node.findings.get(CLUSTER):
                     raise EmbeddedStorageFailed(
-                        f"{reason}. If all servers are stopped on purpose, run this command with "
-                        "-ring.force-new-cluster on the node that was stopped last, and start that node first "
-                        "afterwards"
+                        f"{reason}. If you stopped all servers on purpose, repeat this command with "
+                        "-ring.force-new-cluster on the node that was stopped last. Changes that only the other nodes "
+                        "have are then lost. When the command has finished, start that node before the others"
                     )
                 await trio.sleep(_MOMENT)
 
@@ -186,7 +186,8 @@ class Supervisor:
             if self._node.folder.is_new:
                 raise
             _log.warning(
-                "can't update the marker file of embedded storage; the next start tries again. Check free disk space",
+                "can't update the status file in the directory of embedded storage; the server keeps running, and "
+                "tries again at the next start. Check free disk space",
                 exc_info=True,
             )
         if not self.usable.is_set():
@@ -358,7 +359,8 @@ async def _obtain(node: StorageNode) -> None:
             _log.info("created the storage cluster", node=node_id)
             return
         raise EmbeddedStorageFailed(
-            f"the newly created storage was not ready within {_CREATION:g} s. {bao.log.last_words()}"
+            f"the newly created storage was not ready within {_CREATION:g} s. Check the OpenBao log for the cause, "
+            f"then start the server again. {bao.log.last_words()}"
         )
 
 

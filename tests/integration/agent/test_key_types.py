@@ -159,5 +159,5 @@ def test_apache_site_with_a_shared_chain_file_is_refused(tmp_path, monkeypatch):
     rsa, ecdsa = certificate(server, "a", "RSA")[0], certificate(server, "b", "ECDSA")[0]
     server.configure(rsa, ecdsa)
     server.config.write_text(server.config.read_text().replace("</Virt", f"SSLCertificateChainFile {rsa}\n</Virt"))
-    with pytest.raises(WebServerRefused, match=f"append that chain to {rsa}"):
+    with pytest.raises(WebServerRefused, match=f"to the existing certificate {rsa}"):
         server.install(certificate(server, "agent/b", "ECDSA")[0], "ECDSA")

@@ -74,7 +74,7 @@ async def test_a_file_is_no_folder(tmp_path: Path) -> None:
 async def test_only_one_server_at_a_time_has_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(folders, "_LOCK_WAIT", 0.2)
     async with open_folder(str(tmp_path / "data")):
-        with pytest.raises(DevFailed, match=r"in use by another server.*stop it first"):
+        with pytest.raises(DevFailed, match=r"in use by another server.*stop that process first"):
             async with open_folder(str(tmp_path / "data")):
                 pass
     async with open_folder(str(tmp_path / "data")):

@@ -116,7 +116,10 @@ async def test_a_full_disk_is_named_even_when_storage_says_no_more_than_that_it_
             await storage.put("c/one", {}, expected=5)
         assert "/data" not in str(await storage.health())
         said.append(NoResponse("has no active node"))
-        assert await storage.health() == "Vault is unavailable: it has no active node, after its disk was full"
+        assert (
+            await storage.health()
+            == "Vault is unavailable: it has no active node. The storage disk was full earlier: check its free space"
+        )
     await storage.get("c/one")
     monkeypatch.setattr(vault, "run", refuse)
     assert await storage.health() == "Vault is unavailable: it has no active node"
