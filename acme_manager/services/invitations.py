@@ -54,8 +54,9 @@ class Invitation(msgspec.Struct, frozen=True):
         """What it has for its node. Raises Conflict if it was used."""
         if "sealed" not in self.record:
             raise Conflict(
-                f"the code was already used at {self.record['taken']}, from {self.record['by']}. A code works only "
-                "once: create a new code"
+                f"the code was already used at {self.record['taken']}, from {self.record['by']}. A code "
+                "works only once: create a new code with 'acme-manager-server invite' (for a node) "
+                "or on the page 'Add a host' (for an agent)"
             )
         return self.record["sealed"]
 
@@ -97,7 +98,11 @@ class Invitations:
         if found is None or record is None or not self._lasts(record):
             if key:
                 self.missing.put(id, True)
-            raise NotFound("the code is wrong, or older than an hour: check for typing errors, or create a new code")
+            raise NotFound(
+                "the code is wrong, or older than an hour: check it for typing errors, or "
+                "create a new code with 'acme-manager-server invite' (for a node) "
+                "or on the page 'Add a host' (for an agent)"
+            )
         return Invitation(key, found.version, record)
 
     async def note(self, invitation: Invitation, facts: Mapping[str, str]) -> None:
@@ -113,7 +118,10 @@ class Invitations:
             await self.storage.put(invitation.key, taken, expected=invitation.version)
         except StaleVersion:
             raise Conflict(
-                "the code has just been used by another machine. A code works only once: create a new code"
+                "another machine has just used this code, which works only once. If you don't know that "
+                "machine, tell an administrator that the code has leaked. Otherwise, "
+                "create a new code with 'acme-manager-server invite' (for a node) "
+                "or on the page 'Add a host' (for an agent)"
             ) from None
         with suppress(Unavailable):  # whoever has the code needs what it is for, and the rest is encrypted
             await self.storage.destroy(invitation.key, [invitation.version])

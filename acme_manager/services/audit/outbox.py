@@ -233,8 +233,8 @@ class AuditOutbox:
         except (AcmeManagerError, trio.TooSlowError) as error:
             self._failures.inc()
             _log.warning(
-                "audit log entries not passed to the leader: writing the entries to storage failed, and will be "
-                "retried. Check that storage is reachable and unsealed",
+                "audit log entries not saved to storage, where the leader collects them; saving will be retried. "
+                "Check that storage is reachable and unsealed",
                 error=error,
                 waiting=len(self),
             )

@@ -81,8 +81,8 @@ def check_certificate_params(
     if stored is None and size_of(wanted.id.key) > CERTIFICATE_KEY:
         where = "name" if params.name else "domain"
         raise InvalidRequest(
-            f"'{where}' is too long: together with the owner and the issuer, it may have at most {CERTIFICATE_KEY} "
-            "bytes. Give the certificate a short 'name'",
+            f"'{where}' is too long: the certificate's ID (owner/name, or owner/issuer/domain if it has no name) "
+            f"is limited to {CERTIFICATE_KEY} bytes. Give the certificate a short 'name'",
             where,
         )
     issuers.solver_for(replace(wanted, issuer=orders_at))

@@ -150,8 +150,8 @@ class PastedKeys:
             key=id.key,
             versions=sorted(versions),
             remedy=(
-                "other users may have read the private key: replace the key, as described on the certificate's page "
-                "in the web UI"
+                "other users may have read the pasted private key: replace it wherever it is used. If it is this "
+                "certificate's own key, follow the steps on the certificate's page in the web UI"
             ),
         )
         self.audit.note_own(

@@ -211,8 +211,8 @@ class QueuedRequests:
         session = session_from_json(queued.login)
         if not self._sessions.could_log_in_again(session):
             raise Denied(
-                f"the permissions of the requester '{session.name}' were removed or changed: log in and request the "
-                "certificate again"
+                f"the permissions of the requester '{session.name}' were removed or changed while the request was "
+                "waiting: that user must log in again and repeat the request, or ask an administrator for access"
             )
         caller = token_from_json(queued.caller_id, queued.rights)
         grant = self._sessions.granted_to(session).get(queued.owner)

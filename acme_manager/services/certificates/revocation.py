@@ -193,7 +193,10 @@ class Revocations:
             if current.copied:
                 await self.unrevoked.forget(id, current.facts.serial)
         elif current.facts.error:
-            raise StorageUnavailable(f"the storage record of certificate '{id.key}' {current.facts.error}")
+            raise StorageUnavailable(
+                f"the storage record of certificate '{id.key}' {current.facts.error}. Restore the record from an "
+                "earlier version or a backup, then retry"
+            )
         await self._revoke(id, [one for one in others if one.facts.serial != current.facts.serial], reason)
         return versions
 
@@ -206,8 +209,8 @@ class Revocations:
         versions = await self.read(id)
         if any(one.foreign for one in versions):
             raise InvalidRequest(
-                "the certificate's secret in Vault also contains data of another program: move that data elsewhere "
-                "first"
+                f"certificate '{id.key}' can't be transferred: its secret in Vault also contains fields written by "
+                "another program. Move those fields to another secret, then retry"
             )
         for one in versions:
             if one.stored is None or one.facts.unrevoked or not one.facts.valid:

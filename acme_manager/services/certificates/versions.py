@@ -75,7 +75,9 @@ class RevokedSerials:
             told = (
                 "the CSR uses the key of a certificate that was revoked for keyCompromise, or by the holder of the key"
             )
-            raise InvalidRequest(f"invalid 'csr' parameter: {told}: create another key", "csr")
+            raise InvalidRequest(
+                f"invalid 'csr' parameter: {told}: create another key and send a new CSR for it", "csr"
+            )
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
         """Return True if any certificate with the same key was revoked because the key leaked. Raises ValueError."""
@@ -96,7 +98,9 @@ class RevokedSerials:
         """Raise InvalidRequest for a CSR with a key that `retire_key` has noted."""
         if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)), _RETIRED)) is not None:
             problem = "the CSR uses the key of a certificate that was revoked"
-            raise InvalidRequest(f"invalid 'csr' parameter: {problem}: create another key", "csr")
+            raise InvalidRequest(
+                f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it", "csr"
+            )
 
     def forget_expired(self) -> None:
         """Forget those that are no longer valid anyway, and the notes of earlier releases."""
@@ -229,7 +233,8 @@ class Versions:
         except ValueError as error:  # edited by hand
             _log.error(
                 "the list of earlier versions in the certificate's storage record is damaged and was ignored; the "
-                "server may be unable to revoke these versions. If necessary, revoke them directly at the CA",
+                "server may be unable to revoke these versions. If you revoke this certificate, also look up its "
+                "earlier unexpired versions at the CA and revoke them there",
                 key=id.key,
                 error=str(error),
             )

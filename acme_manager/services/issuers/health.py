@@ -174,7 +174,10 @@ class IssuerHealth:
         needs = dict[str, Any]()
         try:
             with ending_after(
-                _PATIENCE, DirectoryUnavailable(f"the CA did not respond within {_PATIENCE:g} s")
+                _PATIENCE,
+                DirectoryUnavailable(
+                    f"the CA did not respond within {_PATIENCE:g} s: check that this server can reach the CA"
+                ),
             ) as scope:
                 await issuer.check(scope.deadline)
                 facts = await issuer.facts(scope.deadline)
@@ -204,7 +207,10 @@ class IssuerHealth:
                 _log.info("issuer healthy again", issuer=name)
             if now.warning not in {"", warned}:
                 _log.warning(
-                    "renewals with this issuer will fail", issuer=name, reason=now.warning, told=now.warning_key
+                    "renewals with this issuer will fail; fix the cause given in 'reason'",
+                    issuer=name,
+                    reason=now.warning,
+                    told=now.warning_key,
                 )
 
     async def _look_through(self, name: str, since: datetime | None) -> tuple[Counter[str], int, datetime | None]:

@@ -191,8 +191,9 @@ class _SharedChallenges:
         self._stop(dict(map(self._entry, own)))
         if len(own) < len(traces):
             raise ChallengeFailed(
-                f"the challenge response can't be removed: it was published with another method, before {self.name} "
-                "was configured. If the response is still published, remove it manually"
+                "the challenge response can't be removed: it was published with another method, before the "
+                f"challenge setting was changed to {self.name}. Delete the leftover TXT record or HTTP-01 challenge "
+                "file manually"
             )
 
     def _stop(self, entries: Mapping[str, bytes]) -> None:

@@ -68,10 +68,13 @@ class ResyncMetrics:
         told = "Unix time at which this node, as the leader, last compared the cluster state with storage"
         self._last = gauge(f"{prefix}_last_success_timestamp_seconds", told)
         self._seconds = gauge(
-            f"{prefix}_duration_seconds", "Duration in seconds of the last comparison of the cluster state with storage"
+            f"{prefix}_duration_seconds",
+            "Seconds taken by the last check of the in-memory certificates and tokens against storage",
         )
         self._found = gauge(
-            f"{prefix}_secrets", "Secrets checked in the last comparison of the cluster state with storage", ["kind"]
+            f"{prefix}_secrets",
+            "Secrets covered by the last check of the in-memory certificates and tokens against storage",
+            ["kind"],
         )
         told = "Times that storage went back to an older state, for example because a snapshot was restored"
         self.rollbacks = counter("acme_manager_storage_setbacks", told)

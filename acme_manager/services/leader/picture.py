@@ -152,8 +152,9 @@ class ChangeNotes:
             return
         except StorageDenied as error:
             _log.error(
-                "storage denied writing the change list of the index snapshot (a cache of the certificate list), so "
-                "a node may show outdated certificates just after it starts; check the Vault policy",
+                "storage denied updating the index snapshot (a cache of the certificate list), so a node may show "
+                "outdated certificates just after it starts. In the Vault policy, allow 'create' and 'update' on "
+                "the snapshot's path",
                 error=error,
             )
         self._paths = paths

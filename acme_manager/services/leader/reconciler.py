@@ -369,8 +369,8 @@ class TokenReconciler:
         with suppress(StaleVersion):  # the next comparison does it
             await self.base.storage.put(key, token_to_secret(token), expected=version)
             _log.info(
-                "a node with an older release had removed a token's read restriction; the restriction was "
-                "restored. No action is needed",
+                "a node with an older release had removed the limit on which certificates this token may read; the "
+                "limit is restored. In between, the token may have had wider read access",
                 id=token.id,
             )
 
@@ -617,8 +617,8 @@ class KeptEntries:
                 size += len(json.dumps([key, value.decode()])) + 2
                 if size > _MOST:
                     _log.warning(
-                        "cluster state is too large to save completely; the unsaved entries are lost if all nodes "
-                        "stop. Restart nodes one at a time to keep these entries",
+                        "cluster state (such as the list of revoked keys) is too large to save completely. No restart "
+                        "is needed, but never stop all nodes at once, or the unsaved part is lost",
                         stored=len(found),
                     )
                     return found

@@ -153,7 +153,11 @@ class Notifier:
                 row="messages",
             )
         if report.in_clear:
-            _log.warning("notification sent with an unencrypted password", receiver=name, reason=_IN_CLEAR)
+            _log.warning(
+                "notification sent, but the receiver's password was not encrypted; enable TLS for this receiver",
+                receiver=name,
+                reason=_IN_CLEAR,
+            )
             warning = "; ".join(filter(None, (warning, _IN_CLEAR)))
         self.last[name] = Sending(self.clock.now(), message.title, warning=warning, everybody=not report.failed)
         self.sent.labels(name).inc()
@@ -211,7 +215,10 @@ class Notifier:
             where = f"'{key}' from {value}"
             if found := await self.secrets.value(value, where):
                 return found
-            raise DnsFailed(f"{where}: the value is empty; store the receiver's '{key}' there", cause="credentials")
+            raise DnsFailed(
+                f"{where}: the secret is empty; store the notification receiver's '{key}' in that secret",
+                cause="credentials",
+            )
         if not value.startswith(ENVIRONMENT):
             return value
         name = value.removeprefix(ENVIRONMENT)

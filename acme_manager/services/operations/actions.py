@@ -232,12 +232,13 @@ class Operations:
         for what, format in new.items():
             if format and self.base.ring.format() < format:
                 raise Conflict(
-                    f"{what} has to wait until every node runs this version of ACME Manager: upgrade the other nodes"
+                    f"{what} is not possible until every node runs this version of ACME Manager: upgrade the other "
+                    "nodes, then retry"
                 )
         if self.base.ring.format() == formats.FIRST and len(msgspec.json.encode(wanted)) > ENTRY // 2:
             raise Conflict(
-                "a selection of this size has to wait until every node runs this version of ACME Manager:"
-                " upgrade the other nodes, or split the selection into several operations"
+                "a selection this large is not possible until every node runs this version of ACME Manager:"
+                " upgrade the other nodes and retry, or split the selection into several smaller operations"
             )
 
     async def _add(self, wanted: Operation) -> Operation:
@@ -350,8 +351,8 @@ def _meant(owners: tuple[str, ...], known: AbstractSet[str]) -> tuple[str, ...]:
         return owners
     if len(spared) < len(owners) or not spared < known:
         raise InvalidRequest(
-            "invalid 'owners' parameter. '!NAME' excludes an owner: NAME must own certificates, at least one owner "
-            "must remain, and exclusions can't be combined with plain owner names",
+            "invalid 'owners' parameter: list either owners to include or owners to exclude, not both. '!NAME' "
+            "excludes an owner. Exclude only owners that have certificates, and leave at least one owner selected",
             "owners",
         )
     return tuple(sorted(known - spared))
@@ -521,9 +522,9 @@ class QuickChanges:
         """Raise InvalidRequest if somebody would order another one for the old owner, whose token they have."""
         if certificate.acme_account:
             raise InvalidRequest(
-                "an ACME client renews this certificate: register a new account in that"
-                f" client with EAB credentials of '{to}' (/ui/manual?page=acme-server), let the client order a new"
-                " certificate, then delete this certificate"
+                "an ACME client renews this certificate, so it can't be transferred. Instead, register a new"
+                f" account in that client with EAB credentials of '{to}' (/ui/manual?page=acme-server), let the"
+                " client order a new certificate, then delete this certificate"
             )
         for host, installed in self.reports.of(certificate.id):
             if not self.reports.is_silent(host, (installed,)):

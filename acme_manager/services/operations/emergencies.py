@@ -94,8 +94,8 @@ class Emergencies:
     ) -> Operation:
         if self.base.ring.format() < formats.CALM_OPERATIONS:  # older nodes would select all of the owner's
             raise Conflict(
-                "this action has to wait until every node runs this version of ACME Manager: upgrade the other nodes,"
-                " or use a bulk operation instead"
+                "this action is not possible until every node runs this version of ACME Manager: upgrade the other"
+                " nodes and retry, or use a bulk operation instead"
             )
         now = milliseconds(self.base.clock.now())
         latest = max(certificate.issued_at for certificate in certificates)

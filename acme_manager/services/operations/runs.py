@@ -99,9 +99,9 @@ class OperationRuns:
         """Register the gauge for the progress of unfinished operations."""
         return Gauge(
             f"{PREFIX}_operation_items",
-            "Certificates of an unfinished bulk operation, by state: done, left (not done yet), failed (part of "
-            "left), host (part of left: waiting for the host), removed (deleted before being processed), and "
-            "unrevoked (replaced, but not yet revoked)",
+            "Certificates of an unfinished bulk operation, by state: done; left (still pending); failed (pending "
+            "after an error); host (pending until a host's agent acts); removed (deleted before being processed); "
+            "unrevoked (replaced, old certificate not yet revoked). 'left' includes 'failed' and 'host'",
             ["operation", "state"],
             registry=registry,
         )

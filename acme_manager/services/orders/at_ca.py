@@ -327,8 +327,8 @@ class OrderAtCa:
                 )
             if waited > _GIVE_WAY and self.issuer.is_awaited(placed):
                 raise IssuanceFailed(
-                    "the ACME client did not reconnect in time, and another certificate needs the same order at the "
-                    "CA: run the client again"
+                    "the ACME client did not reconnect in time, so its order at the CA was released to another "
+                    "request for the same domains: run the client again"
                 )
             await trio.sleep(_LOOK)
 
@@ -349,7 +349,10 @@ class OrderAtCa:
                 placed = await self.issuer.look(placed, self.order.until)
             if placed.finalized and not placed.taken and patience.spent > _HOUR:
                 told = f"the CA received the CSR an hour ago, but the order's status is still '{placed.status}'"
-                raise IssuerUnavailable(f"issuer '{self.order.issuer}': {told}; the next attempt sends the CSR again")
+                raise IssuerUnavailable(
+                    f"issuer '{self.order.issuer}': {told}; the next attempt sends the CSR again. Automatic renewals "
+                    "are retried by the server; repeat a manual request yourself"
+                )
         return placed
 
     async def _remove(self, traces: Sequence[Trace]) -> None:

@@ -95,8 +95,8 @@ class Fallback:
         Raises IssuanceFailed if that issuer may not issue it, and any error of the check.
         """
         slow = IssuerUnavailable(
-            f"issuer '{wanted.moved_to}', to which the certificate was moved, could not be checked within "
-            f"{_PATIENCE:g} s: try again later"
+            f"the certificate was not ordered: checking its new issuer '{wanted.moved_to}' and the CAA records "
+            f"took longer than {_PATIENCE:g} s. Try again later"
         )
         with ending_after(_PATIENCE, slow) as scope:
             return await self._for_stand_in(wanted.moved_to, wanted, scope.deadline)
@@ -156,8 +156,8 @@ class Fallback:
         for one, verdict in (await judge_caa(self._lookup, facts, found.identifiers, method)).items():
             if not (chosen if verdict.allowed is None else verdict.allowed):
                 raise IssuanceFailed(
-                    f"CAA records may not allow this CA to issue for {one}: {verdict.why}. Allow this CA in the CAA "
-                    "records, or use another issuer"
+                    f"the CAA check did not confirm that this CA is allowed to issue for {one}: {verdict.why}. "
+                    "Allow this CA in the CAA records, or use another issuer"
                 )
         return found
 

@@ -180,8 +180,8 @@ class OpenOrders:
         )
         if spared:
             _log.warning(
-                "earlier certificates were not revoked because an ACME client may still use them; revoke them by "
-                "serial number once they are unused",
+                "earlier versions of this certificate (see 'serials') were not revoked because an ACME client may "
+                "still use them; revoke them by serial number once the client has installed the newest version",
                 key=id.key,
                 serials=spared,
             )

@@ -78,7 +78,9 @@ async def test_a_code_that_was_used_or_is_late_lets_nobody_in_and_says_so() -> N
         status, problem = await join(api, late)
         assert (status, problem["detail"]) == (
             404,
-            "the code is wrong, or older than an hour: check for typing errors, or create a new code",
+            "the code is wrong, or older than an hour: check it for typing errors, or "
+            "create a new code with 'acme-manager-server invite' (for a node) "
+            "or on the page 'Add a host' (for an agent)",
         )
         assert len(api.services.tokens.list()) == 1
 

@@ -196,7 +196,7 @@ async def test_an_order_that_waits_for_its_csr_gives_way_to_a_certificate_that_h
     async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
 
         async def order() -> None:
-            with pytest.raises(IssuanceFailed, match="another certificate needs the same order"):
+            with pytest.raises(IssuanceFailed, match="released to another request for the same domains"):
                 await issue(issuer, late=trio.sleep, client_lost=True)
 
         nursery.start_soon(order)

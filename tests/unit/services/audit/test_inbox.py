@@ -67,7 +67,7 @@ async def test_while_storage_is_away_a_node_keeps_what_it_has_done_also_when_it_
                 it.does("one")
                 await trio.sleep(5)
                 it.does("two")
-        assert any("not passed to the leader" in line["event"] for line in logged)
+        assert any("not saved to storage" in line["event"] for line in logged)
         assert it.metric("entries_waiting") == 2
     it.storage.down = None
     async with node(storage=it.storage, folder=tmp_path) as again, background(again.audit.outbox.run):

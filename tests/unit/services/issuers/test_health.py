@@ -34,7 +34,10 @@ async def test_each_issuer_has_its_own_finding_and_a_slow_one_holds_up_no_other(
         health = IssuerHealth(world.base.issuers, findings, world.issuing.store, Bell())
         await health.check_all()
         found = {one.error: one.directory for one in findings.all().values()}
-        assert found == {"the account is revoked": True, "the CA did not respond within 60 s": False}
+        assert found == {
+            "the account is revoked": True,
+            "the CA did not respond within 60 s: check that this server can reach the CA": False,
+        }
         await health.check_all()
         assert [one.ok for one in findings.all().values()] == [True, True]
 
@@ -101,7 +104,11 @@ async def test_a_profile_that_the_ca_has_withdrawn_is_told_before_the_renewals_f
         with capture_logs() as logs:
             for _ in range(2):
                 await health.check_all()
-        (warning,) = [line["reason"] for line in logs if line["event"] == "renewals with this issuer will fail"]
+        (warning,) = [
+            line["reason"]
+            for line in logs
+            if line["event"] == "renewals with this issuer will fail; fix the cause given in 'reason'"
+        ]
         assert warning.startswith("the CA no longer offers the profile 'tlsclient': 2 certificates can't be renewed")
         shown = registry.get_sample_value("acme_manager_issuer_withdrawn_profile_certificates", {"issuer": name})
         assert shown == 2
