@@ -227,8 +227,8 @@ class AcmeAccounts:
         if own[oldest] > milliseconds(self._clock.now() - _IDLE):
             told = f"{len(unused)} accounts without a certificate were registered with these EAB credentials today"
             raise RateLimited(
-                f"{told}: make your ACME clients keep their accounts between runs, or use the EAB credentials of "
-                "another token",
+                f"{told}: make your ACME clients keep their accounts between runs, or register with the EAB "
+                "credentials of another API token (the limit is per token)",
                 3600.0,
             )
         await self._remove(oldest, token)

@@ -208,7 +208,8 @@ class Extended:
                 await self.services.removal.delete(old.id, revoke=False, versions=(old.version,))
                 _log.info(
                     "certificate deleted from this server (not revoked), because its ACME client has replaced it with "
-                    "another certificate. No action is needed",
+                    "another certificate ('key' names the deleted certificate, 'now' its replacement). "
+                    "No action is needed",
                     key=old.key,
                     now=new.key,
                 )

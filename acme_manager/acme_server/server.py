@@ -139,7 +139,8 @@ def acme_key(master: bytes, token: Token) -> BindingKey:
     if not token.domains:
         told = "ask an administrator to create such a token on the Tokens page"
         raise InvalidRequest(
-            f"EAB credentials need a token with a list of allowed names ('domains'): {told}", "domains"
+            f"EAB credentials need an API token with a list of allowed names (the token's 'domains' field): {told}",
+            "domains",
         )
     if not _KEY_ID.fullmatch(token.id):
         raise InvalidRequest(

@@ -89,8 +89,8 @@ class ApprovalRequestParams:
 async def list_approvals() -> Response:
     """List approval requests and approvals.
 
-    A token needs the scope `read`, and sees the requests that its owner has sent, and those that its owner can approve
-    or deny. Only requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
+    A token needs the scope `read`. The list contains the requests that the token's owner has sent or may decide. Only
+    requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
     """
     requests = services().approvals.visible_to(_participant(Scope.READ))
     status = current_request().args.get("status", "")
@@ -168,9 +168,9 @@ async def deny_request(id: str) -> Response:
 async def withdraw_request(id: str) -> Response:
     """Withdraw a pending approval request, or an approval.
 
-    The requester withdraws a pending request, with the scope `create` or `update`. The team that approved a request can
-    withdraw its approval, with the scope `update`. Certificates that were already issued stay valid and are still
-    renewed.
+    The requester can withdraw a pending request (requires the scope `create` or `update`). The team that approved a
+    request can withdraw its approval (requires the scope `update`). Certificates that were already issued stay valid
+    and are still renewed.
     """
     participant = _participant(None)
     if participant.token is not None and not Scope.CREATE.given_by(participant.token.scope):
@@ -230,7 +230,7 @@ async def list_questions() -> Response:
 @describe({204: Nothing}, body=AnswerParams, security=_ANY_CALLER, problems=(*WRITE, 403, 404, 409), deprecated=True)
 @on_leader("team.answer")
 async def answer_question() -> Response:
-    """Approve or deny an approval request by owner and name.
+    """Approve or deny an approval request, identified by the requester (`owner`) and the requested name (`name`).
 
     Deprecated: use `/api/v1/approvals/{id}/approve`, `/deny` and `/withdraw`. `agree: true` approves the oldest open
     request for the name. `agree: false` denies all open requests for the name, and withdraws its approvals.

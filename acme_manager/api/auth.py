@@ -144,7 +144,9 @@ def check_api_key(header: str) -> ApiKey:
         wait = guesses.wait(*source, now)
         if wait > 0:
             raise RateLimited(
-                "too many wrong API keys were sent from your IP address: send the correct key in X-API-Key", wait
+                "too many wrong API keys were sent from your IP address: send the correct key in X-API-Key. "
+                "The correct key is accepted without waiting",
+                wait,
             ) from None
         guesses.failed(*source, now)
         raise
@@ -152,7 +154,7 @@ def check_api_key(header: str) -> ApiKey:
         program = current_request().headers.get("User-Agent", "")
         _log.warning(
             f"{current_place()} still uses an admin API key that was rotated: give that client the new key before the "
-            "old key expires",
+            "old key expires ('whose' is the old key's purpose, 'program' is the client's User-Agent)",
             whose=known.purpose,
             program=program,
         )

@@ -253,10 +253,11 @@ async def list_certificates() -> Response:
 
     The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of other pages (RFC
     8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a certificate. If
-    you sort by a field that renewals change, later pages omit certificates that were renewed after you fetched the
-    first page.
+    you sort by a field that changes on renewal, such as the expiry date, a certificate that is renewed while you are
+    paging can be missing from the results.
 
-    The header `Cluster-Nodes` lists the URLs of all nodes. It is empty behind a proxy, or if `ui.external_url` is set.
+    The header `Cluster-Nodes` lists the URLs of all nodes. This header is empty if the server is behind a proxy, or if
+    `ui.external_url` is set.
     """
     caller = require_any_token()  # an agent that only reports discovered certificates needs its empty list
     query = Listing(current_request().args)
@@ -337,8 +338,8 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
 
     If the query parameter `name` is set, the certificate is looked up by that name instead. With `revoke=true`, the
     certificate and its still-valid predecessors (from earlier renewals) are revoked first, with the optional revocation
-    `reason`. If any of these certificates remain valid, the response header `Still-Valid` gives their number. Requires
-    the scope `delete`.
+    `reason`. The response header `Still-Valid`, if present, counts the certificates among these that were not revoked
+    and have not expired. Requires the scope `delete`.
     """
     return await _delete(issuer, domain, current_request().args.get("name", ""))
 
@@ -350,8 +351,8 @@ async def delete_named_certificate(name: str) -> Response:
     """Delete a certificate by name.
 
     With `revoke=true`, the certificate and its still-valid predecessors (from earlier renewals) are revoked first, with
-    the optional revocation `reason`. If any of these certificates remain valid, the response header `Still-Valid` gives
-    their number. Requires the scope `delete`.
+    the optional revocation `reason`. The response header `Still-Valid`, if present, counts the certificates among these
+    that were not revoked and have not expired. Requires the scope `delete`.
     """
     return await _delete("", "", name)
 

@@ -99,7 +99,7 @@ class _Greeting(Replayed):
         self._left -= trio.current_time() - began
         await _turns.take()
         if not self._greeted and await self._has_gone():
-            raise trio.BrokenResourceError("the client has gone")
+            raise trio.BrokenResourceError("the client closed the connection before the server responded")
         self._greeted = True
         return data
 

@@ -86,8 +86,8 @@ async def replace_key() -> Response:
 
     Reissues the certificate with a new key, then revokes the old certificate and its predecessors from earlier
     renewals. If an agent generated the old key, the agent generates the new key. The token's rate limit does not apply,
-    but a token can replace the key of one certificate at most five times a day. Requires the scope `update`, or the
-    admin API key.
+    but with a token, each certificate's key can be replaced at most five times a day. Requires the scope `update`, or
+    the admin API key.
     """
     caller = require_caller()
     params = await read_body(ReplaceKeyParams, strict=True)
@@ -137,8 +137,9 @@ async def lock_out_host() -> Response:
         return answer(_lock_out_answer(plan, ()))
     if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
         raise Conflict(
-            f"'{params.host}' shares its token with {listed(plan.hosts_sharing_tokens)}. Send 'revoke_shared_tokens': "
-            "true to revoke the token anyway, then give a new token to the other hosts that used it"
+            f"nothing was revoked: '{params.host}' shares its token with {listed(plan.hosts_sharing_tokens)}, which "
+            "would lose access too. Send 'revoke_shared_tokens': true to revoke the token anyway, then give a new "
+            "token to the other hosts that used it"
         )
     return answer(_lock_out_answer(plan, await lock_out(plan, reason)), 202)
 
@@ -187,8 +188,8 @@ async def lock_out(plan: LockOutPlan, reason: Reason) -> Sequence[Operation]:
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
-            "not reported since the server was upgraded. Revoke the host's token on the Tokens page, then revoke its "
-            "certificates"
+            "not reported since the server was upgraded. Find out which token the agent on that host is configured "
+            "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
         )
     await revoke_noted([used.token for used in plan.tokens], dismiss_hosts=False)
     revoked = [used.certificate for used in plan.certificates if not used.is_replaced]

@@ -230,7 +230,8 @@ class Forwarder:
                 self._context.current = await aside(not certificate, self._tls.toward, certificate)
         except (ConfigInvalid, ssl.SSLError) as error:  # our own files are being replaced
             raise NotLeader(
-                f"the leader '{leader}' can't be reached: {error}. Check this node's TLS certificate files, then retry",
+                f"the leader '{leader}' can't be reached, because this node can't load its own TLS files: {error}. "
+                "If the files are being replaced, retry. Otherwise, fix them first",
                 leader,
             ) from error
         return await exchange(self.wire, request, leader)
@@ -430,7 +431,11 @@ async def exchange(wire: httpx.AsyncBaseTransport, request: httpx.Request, leade
     except httpx.HTTPError as error:
         why = _WORDS.get(type(error)) or _reason(error)
         if isinstance(error, _NOT_SENT):
-            raise NotLeader(f"{server} can't be reached: {why}", leader) from error
+            raise NotLeader(
+                f"{server} can't be reached: {why}. Check that the leader is running and that this node can "
+                "connect to it",
+                leader,
+            ) from error
         raise OutcomeUnknown(f"{server} did not respond ({why}). {_MAYBE_DONE}") from error
     named = answer.headers.get_list("Connection")
     items = answer.headers.multi_items()

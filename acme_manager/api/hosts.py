@@ -130,12 +130,12 @@ async def take_report() -> Response:
     """Report the certificates that are deployed on a host.
 
     Agents report which certificates are installed and which certificates their services present. The report replaces
-    the host's previous report for the certificates that the token can see. The token needs at least one scope other
-    than `report`.
+    the host's previous report for the certificates that the token can see. Requires the scope `read`, `create`,
+    `update` or `delete`. The scope `report` is not enough: it is for submitting discovered certificates.
 
-    Limits: 1,000 certificates and 512 KiB per host, 10,000 hosts per owner, and 32 MiB in total. A report is kept until
-    the host is removed on the Hosts page. If a host has not reported for seven days, its report is considered stale,
-    and can be dropped to make room for other hosts.
+    Limits: 1,000 certificates and 512 KiB per host, 10,000 hosts per owner, and 32 MiB for the reports of all hosts
+    together. A report is kept until the host is removed on the Hosts page. If a host has not reported for seven days,
+    its report is considered stale, and can be dropped to make room for other hosts.
     """
     caller, report = require_token(), await read_body(Report)
     sees = partial(services().hosts.covers, caller.read_access, caller.username) if caller.read_access.limited else None
@@ -149,13 +149,13 @@ async def take_report() -> Response:
 async def submit_discovered_certificates() -> Response:
     """Submit discovered certificates.
 
-    Adds certificates from any CA, such as the results of a network scan, to the Discovery page. Requires the scope
-    `report`, which every other scope includes.
+    Adds certificates from any CA, such as the results of a network scan, to the Discovery page. Any scope is
+    sufficient, including `report`.
 
     A certificate is removed from that page when no source (such as a scanner) has reported it for 30 days. A
     certificate from a Certificate Transparency log is removed when it expires. At most 50,000 are kept for each owner.
-    With `complete: true`, the source's earlier results that are missing from this request are removed, unless another
-    valid token submitted them.
+    With `complete: true`, this request replaces the source's earlier results. Results that were submitted with a
+    different token are kept while that token is valid.
     """
     return await _store_discovered_certificates()
 
@@ -223,8 +223,9 @@ async def wait_for_change() -> Response:
     """Wait for a change to the owner's certificates (long polling).
 
     The server responds when a certificate is added, changed or removed, or after `wait` seconds (0 to 300, default 25).
-    It responds immediately if `digest` is missing or out of date. If the node shuts down, it responds early: repeat the
-    request. If the token is revoked or expires during the wait, the response is 401. Any node can answer.
+    Pass the `digest` from the previous response. The server responds immediately if you omit `digest`, or if the
+    certificates have changed since that response. A node that is shutting down responds early: repeat the request. If
+    the token is revoked or expires during the wait, the response is 401. Any node can answer.
 
     To watch only specific certificates, pass the query parameter `certificate` once for each. The response contains
     `redeliver` if, within the last ten minutes, a user has asked an agent to deliver a certificate to its destination
@@ -316,13 +317,13 @@ async def take_invitation(id: str) -> Response:
 async def admit_host() -> Response:
     """Enroll a host.
 
-    Used by `acme-manager-client setup`. Returns the certificate that the enrollment token (`code`) is for. If `host` is
-    set, the response also contains a new API token that can read only this certificate. An enrollment token works once,
-    and expires after one hour.
+    Used by `acme-manager-client setup`. Send the enrollment token in `code`. The response identifies the certificate to
+    install, but has no PEM data. If `host` is set, the response also contains a new API token that can read only this
+    certificate. An enrollment token works once, and expires after one hour.
 
     A host that already has an API token sends it in `Authorization`: that token gains access to the certificate, and
-    `token` in the response is empty. If the request has an error message in `trouble`, the server only records why the
-    host can't be enrolled yet, and the enrollment token stays valid.
+    `token` in the response is empty. To report a failed setup, send the error message in `trouble`. The server then
+    only records the error, and the enrollment token stays valid.
     """
     params, request, codes = await read_body(HostParams), current_request(), services().host_codes
     present = require_token() if sends_token() else None

@@ -106,10 +106,12 @@ async def revoke_by_serial_or_pem(name: str) -> Response:
 async def restore_revocations(name: str) -> Response:
     """Restore revocations from an earlier CRL.
 
-    An agent calls this route when serial numbers in its installed CRL are missing from the server's new CRL. If the
-    agent sends the missing numbers in `serials`, nothing is revoked: the response says which of these certificates have
-    expired. If the agent sends its installed CRL in `crl`, the server revokes the unexpired certificates on that CRL
-    again. Any token may send a CRL, because only a CRL signed by the CA has an effect. The body may be up to 16 MiB.
+    Recovers revocations that the server has lost, for example after a backup was restored. An agent calls this route
+    when serial numbers in its installed CRL are missing from the server's new CRL. The agent first sends the missing
+    numbers in `serials` to learn which of these certificates have merely expired; this step changes nothing. If other
+    numbers remain, the agent sends its installed CRL in `crl`, and the server marks the unexpired certificates on that
+    CRL as revoked. Any token may send a CRL, because only a CRL signed by the CA has an effect. The body may be up to
+    16 MiB.
     """
     request = current_request()
     request.audited = name

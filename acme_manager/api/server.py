@@ -157,8 +157,9 @@ class Listener:
             if beyond > self.shared.capacity.spare:
                 if self._refused.due():
                     _log.warning(
-                        "new connections are refused because this node has reached its connection limit; add nodes, "
-                        "or, if the limit (in the field 'most') is below 5000, raise the open file limit (LimitNOFILE)",
+                        "new connections are refused because this node has reached its connection limit (shown as "
+                        "'most'). If that limit is below 5000, raise the open file limit (LimitNOFILE). Otherwise, "
+                        "add nodes",
                         most=self.shared.capacity.connections,
                     )
                 return

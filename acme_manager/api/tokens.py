@@ -209,8 +209,9 @@ async def renew_token() -> Response:
     permissions and the same lifetime (`duration`), counted from now, but expires at `renewable_until` at the latest.
     The old secret stays valid until its own expiry, so you can repeat the request if the response is lost.
 
-    The response contains the unchanged token in the first half of the token's lifetime, or if the token is not
-    renewable. When a renewal is due, API responses have the header `Token-Renewal: due`. No scope is required.
+    If less than half of the token's lifetime has passed, or the token is not renewable, nothing is renewed and the
+    response contains the current token. When a renewal is due, API responses have the header `Token-Renewal: due`. No
+    scope is required.
     """
     request = current_request()
     require_any_token()

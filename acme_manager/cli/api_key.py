@@ -102,14 +102,14 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
                 raise
             print(
                 f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway, "
-                "because the nodes read the new key from storage."
+                "because the nodes read the new key from storage. No action is needed."
             )
     others = ", ".join(other_members(config.common.ring_members))
     if not everywhere:
         instead = " instead of the old one" if old else ""
         print(f"\nThe server accepts the new key{instead} once it reloads {places.config}, {_SOON}.")
         if others:
-            print(f"Copy that file to the other nodes: {others}.")
+            print(f"Copy {places.config} to the other nodes: {others}.")
         return 0
     print(f"\nEvery node accepts the new key {_SOON}.")
     if until:
@@ -141,11 +141,11 @@ def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
     names = ", ".join(quote(_name(one)) for one in known)
     if len(exact) > 1:
         raise Conflict(
-            f"common.api_keys has {len(exact)} keys for '{purpose}': give each a different purpose "
-            "(the key's 'purpose' field in config.yml), then run the command again"
+            f"common.api_keys in config.yml has {len(exact)} keys with the same 'purpose' field, '{purpose}': "
+            "give each a different purpose, then run the command again"
         )
     if found:
-        raise Conflict(f"several API keys match. Name the key to rotate after 'api-key', one of: {names}")
+        raise Conflict(f"several API keys match: run 'acme-manager-server api-key NAME', where NAME is one of: {names}")
     raise NotFound(
         f"there is no API key for '{purpose}'. The existing keys are for: {names}. To create a new key, add -new"
     )

@@ -52,7 +52,8 @@ async def back_up(config: Config, flags: Flags, file: Path) -> None:
     print(f"{file} written and verified; {said}", file=beside(file))
     print(
         f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
-        "those files up separately. Store the private key that decrypts the backup away from both backups.",
+        "those files up separately. Keep the backup's decryption key in a different place from this backup and "
+        "from the copies of those files.",
         file=beside(file),
     )
 

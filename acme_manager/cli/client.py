@@ -106,8 +106,9 @@ def _check(flags: ClientFlags, environ: Mapping[str, str]) -> int:
     common, own = loaded.config.common, [one for one in loaded.config.certificates if not one.device_key]
     if own and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):
         print(
-            "warning: common: nothing is requested without certificate_deploy or certificate_backup. To order and "
-            "install the listed certificates, set 'certificate_deploy: true' in 'common'"
+            "warning: common: no certificates will be ordered, because certificate_deploy (install on this host) and "
+            "certificate_backup (store in Vault) are both off. To order and install the listed certificates, set "
+            "'certificate_deploy: true' in the 'common' section"
         )
     if objections and not lenient:
         print("\n".join(map(str, objections)))

@@ -54,7 +54,7 @@ class Dialogue:
         if self.at_terminal:
             return prompt(name, question, read, default)
         if default is None:
-            raise wrong_flag(name, f"is missing: {question}")
+            raise wrong_flag(name, f"is missing: set {name}=VALUE to answer this question: {question}")
         return checked(name, read, default)
 
 
@@ -145,7 +145,7 @@ def handing_out(key: str, whose: str, file: str) -> Iterator[None]:
     path = Path(file)
     if not file:
         yield
-        print(f"\n{whose}, which is shown only now:\n\n    {key}")
+        print(f"\n{whose} follows. Save it, because it is shown only now:\n\n    {key}")
     elif file.startswith("/dev/") or (path.exists() and not path.is_file()):  # directly: the key is on no disk then
         with path.open("a") as opened:
             yield

@@ -247,7 +247,10 @@ class Files:
         if challenge and not (old or flags.challenge):
             settings |= challenge
             change = f"acme-manager-server init -issuer={ask.issuer()} -challenge=…{self.places.flags}"
-            print(f"The new issuer uses the same domain validation as the existing one. To change it: {change}")
+            print(
+                "The new issuer uses the same domain validation method as the existing issuer. "
+                f"To use another method, run: {change}"
+            )
         elif flags.challenge or not old:
             challenge, variables = ask.challenge(self.places.variables())
             settings |= {other: "" for other in ("dns_challenge", "http_challenge") if old.get(other)} | challenge
@@ -285,7 +288,7 @@ class Files:
             if config.embedded is None:  # embedded storage starts with the server
                 trio.run(_read_storage, config.vault)
         except AcmeManagerError as error:
-            print(f"\n{error}\nCorrect storage.vault in {self.places.config}.")
+            print(f"\n{error}\nFix the storage.vault section in {self.places.config}, then run the command again.")
             return False
         provider = config.issuers[name].dns_challenge
         domain = self._domain(config, new=new) if provider else ""
@@ -295,7 +298,9 @@ class Files:
                 trio.run(check_provider, config, Flags(), f"{provider}:{domain}")
         except AcmeManagerError as error:
             again = f"acme-manager-server init -issuer={name} -domain={domain}{self.places.flags}"
-            print(f"\n{error}\nThe provider's variables are in {self.places.env}. To try again: {again}")
+            print(
+                f"\n{error}\nCheck the DNS provider's credentials and settings in {self.places.env}, then run: {again}"
+            )
             return False
         return True
 
@@ -342,7 +347,8 @@ def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, S
     if config.embedded is None:
         raise wrong_flag(
             "-house-ca" if flags.house_ca else "-private-ca",
-            f"requires embedded storage. With Vault, set up a PKI engine: see {manual('client-certificates.md')}",
+            "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
+            f"instead: see {manual('client-certificates.md')}",
         )
     existing = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
     missing = {}
@@ -382,5 +388,7 @@ def require_leading_here(config: Config, names: Sequence[str]) -> None:
     lookup, wanted = Lookup(config.dns), list(map(parse_identifier, names))
     for one in trio.run(look_at_addresses, lookup, wanted, HTTP01, None, leads_here):
         if one.ok is False:
-            raise wrong_flag("-names", f"{one.detail}. Nothing was changed: {one.remedy}, or add -check=false")
+            raise wrong_flag(
+                "-names", f"{one.detail}. Nothing was changed: {one.remedy}, or skip this check with -check=false"
+            )
         print(": ".join(filter(None, (one.detail, one.remedy))))

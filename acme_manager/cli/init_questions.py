@@ -102,7 +102,11 @@ class InitFlags(NewKeyFlags):
         "Requires embedded storage.",
     )
     house_ca: bool = flag(
-        "house-ca", False, "Like -private-ca, but name the issuers house-servers and house-clients.", common=False
+        "house-ca",
+        False,
+        "Create a private CA, as -private-ca does, but name the issuers house-servers and house-clients. "
+        "Only needed if your setup already uses these names.",
+        common=False,
     )
     names: str = flag(
         "names",

@@ -52,7 +52,7 @@ def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
     assert code == 0
     assert "The new API key of Anna, laptop" in said
     assert "accepts the new key instead of the old one once it reloads" in said
-    assert "Copy that file to the other nodes: 203.0.113.1, 203.0.113.2." in said
+    assert " to the other nodes: 203.0.113.1, 203.0.113.2." in said
     second = shown(said)
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=second)
     _, said = run("common.api_key_hash", "-offline")
@@ -64,7 +64,7 @@ def test_the_key_that_is_meant_is_replaced_and_nothing_else(run: Run) -> None:
     [
         (
             (),
-            "Name the key to rotate after 'api-key', one of: 'Anna, laptop', common.api_key_hash",
+            "api-key NAME', where NAME is one of: 'Anna, laptop', common.api_key_hash",
         ),
         (("ben",), "there is no API key for 'ben'"),
         (("anna",), "without overlap, add -offline"),
@@ -85,7 +85,9 @@ def test_a_colleague_gets_a_key_and_so_does_who_has_lost_the_last_one(run: Run) 
     known = Path("config.yml").read_text()
     assert "ben, phone already has an API key: omit -new to rotate it" in run("ben, phone", "-new")[1]
     Path("config.yml").write_text(known.replace("Anna, laptop", "Ben, phone"))
-    assert "has 2 keys for 'Ben, phone': give each a different purpose" in run("Ben, phone")[1]
+    assert (
+        "has 2 keys with the same 'purpose' field, 'Ben, phone': give each a different purpose" in run("Ben, phone")[1]
+    )
     text = CONFIG.format(first=FIRST, second=SECOND).replace("  api_key_hash", "  # ")
     Path("config.yml").write_text(text.replace("laptop", "laptop\n      read_only: true"))
     _, said = run()

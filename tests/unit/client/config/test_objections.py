@@ -100,10 +100,10 @@ def test_who_keeps_no_keys_hears_that_nothing_will_be_requested(
 ) -> None:
     """Only on the command line may it say that the agent requests nothing by itself."""
     for common, flags in (({}, ("-client.pull-only",)), ({"certificate_deploy": True}, ()), ({}, ())):
-        assert "nothing is requested" not in capsys.readouterr().out
+        assert "no certificates will be ordered" not in capsys.readouterr().out
         written.write_text(yaml.safe_dump({"common": {"certificate_dir": "certs", **common}, "certificate": [A]}))
         assert main(["-config-check", f"-client.config-path={written}", *flags]) == 0
-    assert "warning: common: nothing is requested without certificate_deploy" in capsys.readouterr().out
+    assert "warning: common: no certificates will be ordered" in capsys.readouterr().out
 
 
 def test_a_mode_is_the_same_through_an_anchor(written: Path) -> None:
