@@ -5,7 +5,7 @@
 
 common:
   # SHA-256 of the admin API key in hex: printf %s "$API_KEY" | sha256sum
-  # Creating API tokens requires the admin API key, or a key listed in api_keys. Default: none.
+  # The admin API key with this SHA-256 hash, or a key in api_keys, is required to create API tokens. Default: none.
   api_key_hash: "2c70e12b7a0646f92279f427c7b38e7334d8e5389cff167a1dc30e73f826b683"
 
   # Separate API keys for several administrators. The audit log shows a key's purpose with every action that uses the
@@ -64,7 +64,7 @@ common:
 
   # Receivers of alert notifications (docs/notifications.md). `to` is the receiver's address. Write `to` and
   # `signing_secret` directly, or as a reference to a secret: env:NAME, file:/PATH or vault:PATH#FIELD.
-  # By default, there are no receivers.
+  # Default: no receivers, so no alert notifications are sent.
   notifications:
     - name: operations
       to: vault:notifications#operations
@@ -87,7 +87,7 @@ common:
   # http_client_debug: false
 
   # Allow each owner at most rate_limit_max_requests orders for the same certificate within rate_limit_window.
-  # An API token can override rate_limit_window and rate_limit_max_requests.
+  # Set rate_limit_enabled to true to enforce this order limit. An API token can have its own window and maximum.
   # rate_limit_enabled: false
   # rate_limit_window: 1h
   # rate_limit_max_requests: 1
@@ -117,8 +117,8 @@ issuer:
     # Email address for notices from the CA. Default: none.
     contact: admin@example.com
 
-    # Default challenge: set either dns_challenge to a DNS provider, or http_challenge to builtin (this server answers
-    # HTTP-01 challenges). Default: none, so each request must specify a challenge.
+    # The issuer's default challenge. For HTTP-01 answered by this server, set http_challenge to builtin. For DNS-01,
+    # set dns_challenge to a DNS provider instead. If neither is set, each request must specify a challenge.
     dns_challenge: rfc2136
     # http_challenge: ""
     # http_challenge_config: ""      # for webroot, memcached and s3, like {roots: [/var/www/html]}; docs/http-01.md
@@ -136,8 +136,8 @@ issuer:
     # "ISRG Root X1". Default: none.
     # preferred_chain: ""
 
-    # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited. The domains'
-    # CAA records must also allow these fallback CAs.
+    # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited.
+    # If a domain has CAA records, they must allow the CA of each fallback issuer.
     # fallback: [sectigo]
 
     # The CA's rate limits, which the server stays within: letsencrypt, letsencrypt-staging or none, or a preset with
@@ -236,7 +236,7 @@ issuer:
 #   longest_wait: 20                         # maximum seconds that a request waits for its certificate
 
 # TLS settings for the API (docs/tls.md). Use the same settings on every node.
-# The flags -server.tls-* take precedence. Default: none.
+# The -server.tls-* flags override the settings in this tls section. Without either, the server uses plain HTTP.
 # tls:
 #   secret: "y0mFr5yZ8yyZJgkCqvrvB7VcbFQUqS3mKdTqMWEEYBo="    # openssl rand -base64 32: the server's TLS key is derived from it
 #   names: [acme-manager.example.com]        # the server orders its own certificate for these names. Default: none
@@ -258,8 +258,8 @@ storage:
     token_prefix: "tokens"           # default: token
     # mount_path: "approle"          # where the AppRole method is mounted
 
+    # Leave this unset (the default) if secret_id is a plain secret ID.
     # If secret_id is a response-wrapping token, set this to the Vault path that created the token.
-    # Leave secret_id_response_wrapping_path unset (the default) if secret_id is a plain secret ID.
     # secret_id_response_wrapping_path: auth/approle/role/acme-manager/secret-id
 
     # Allow an http URL for a Vault on another host. Private keys then cross the network unencrypted. Default: false

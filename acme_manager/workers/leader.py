@@ -56,8 +56,8 @@ class LeaderTasks:
                         figures |= {"certificates": len(self.state.certificates), "tokens": len(self.state.tokens)}
                 else:
                     _log.info(
-                        "comparing all records with storage; changes made directly in storage appear when the "
-                        "comparison is done",
+                        "comparing the cached certificates and tokens with storage; changes made directly in storage "
+                        "appear in the web UI and the API afterwards",
                         certificates=len(self.state.certificates),
                     )
                 async with background(*self.beside, partial(self._when_behind, term)):
@@ -84,7 +84,8 @@ class LeaderTasks:
             if differing := [key for _, _, changed, gone in found.kinds for key in (*changed, *gone)]:
                 told = {f"{kind}s": f"{len(new)} changed, {len(gone)} gone" for kind, _, new, gone in found.kinds}
                 _log.info(
-                    "storage differed from the nodes' cached state; the cache was updated, no action is needed",
+                    "storage differed from the nodes' cache, so the cache was updated "
+                    "('first' lists the first entries that differed)",
                     **told,
                     first=", ".join(differing[:_NAMED]),
                 )
