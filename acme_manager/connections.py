@@ -236,7 +236,10 @@ class _Connection:
             yield part
             if self._chunked and not self._left:
                 if await self._line():
-                    raise httpx.RemoteProtocolError("the response has a chunk that is longer than its declared size")
+                    raise httpx.RemoteProtocolError(
+                        "the remote server sent a malformed HTTP response (a chunk is longer than its declared size); "
+                        "try again, and check any proxy in between"
+                    )
                 await self._next_chunk()
 
     async def _next_chunk(self) -> None:
@@ -257,7 +260,9 @@ class _Connection:
     async def _more(self, otherwise: str) -> None:
         """Receive more of a head or a line."""
         if len(self._arrived) > _LONGEST_HEAD:
-            raise httpx.RemoteProtocolError("the response headers are too long")
+            raise httpx.RemoteProtocolError(
+                "the remote server sent HTTP response headers that are too long; check the URL and any proxy in between"
+            )
         if not await self._receive():
             raise httpx.RemoteProtocolError(otherwise)
 

@@ -160,8 +160,8 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             found = await (distribution.rehearse() if self._flags.dry_run else distribution.make_round())
         if not (found or distribution.troubles):
             raise NotFound(
-                f"no certificate with the destination '{names[0]}' is installed yet: add the destination to a "
-                "certificate's 'destinations', and let the agent run once"
+                f"no installed certificate uses the destination '{names[0]}': add that name to a certificate's "
+                f"'destinations' in {self._flags.config_path}, then let the agent run once to install the certificate"
             )
         rows = [
             {"destination": one.destination.name, "certificate": one.wanted.identity, "result": one.in_words}
@@ -318,7 +318,8 @@ def _chosen(known: Collection[C], names: Names) -> Sequence[C]:
         if len(fits) != 1:
             what = "no certificate" if not fits else "more than one certificate"
             raise NotFound(
-                f"the server has {what} '{name}' for this token: `acme-manager-client list` shows the names to use"
+                f"this token has access to {what} '{name}': run `acme-manager-client list`, and specify "
+                "one of the listed certificates as issuer/domain"
             )
         found += fits
     return found

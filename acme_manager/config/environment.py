@@ -34,9 +34,9 @@ def read_dns(environ: Mapping[str, str], complaints: list[Complaint]) -> DnsConf
         complaints.append(
             Complaint(
                 _PREFIX + "PROPAGATIONWAIT",
-                "replaces the DNS propagation checks with a fixed delay, so it can't be combined with options for "
-                "those checks: remove this variable, or remove both "
-                f"{_PREFIX}PROPAGATIONDISABLEANS and {_PREFIX}PROPAGATIONRNS",
+                "replaces the DNS propagation checks with a fixed delay. This conflicts with "
+                f"{_PREFIX}PROPAGATIONDISABLEANS and {_PREFIX}PROPAGATIONRNS, which configure the checks. "
+                "Remove either this variable or those two",
             )
         )
     return DnsConfig(

@@ -225,8 +225,8 @@ class Flags:
     ring_heartbeat_timeout: float = flag(
         "ring.heartbeat-timeout",
         60.0,
-        "A node that has been down for three times this duration no longer counts towards the quorum for leader "
-        "election.",
+        "One third of the time that a node may be down before it is excluded from the quorum for leader election. "
+        "With 1m, a node is excluded after 3 minutes.",
         low=_SOON,
     )
     ring_instance_interface_names: str = flag(
@@ -255,7 +255,7 @@ class Flags:
     cleanup: bool = flag(
         "cleanup",
         False,
-        "Periodically revoke and delete the old copies of certificates that remain in storage after each renewal.",
+        "Periodically revoke and delete certificates that a renewal has replaced.",
     )
     cleanup_interval: float = flag(
         "cleanup.interval",
@@ -319,8 +319,8 @@ class Flags:
     backup_replace: bool = flag(
         "backup.replace",
         False,
-        "For restore: first delete all of ACME Manager's existing data in storage (certificate_prefix and "
-        "token_prefix).",
+        "For restore: first delete ACME Manager's existing data, which is everything under the storage paths that "
+        "certificate_prefix and token_prefix set in config.yml.",
         common=False,
     )
 

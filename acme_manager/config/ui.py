@@ -169,7 +169,8 @@ def _check_username(username: str, grants: OidcConfig, teams: Mapping[str, Team]
     """Raise LoginDenied for a username that a group maps to, or an invalid one: people may be able to choose theirs."""
     if complaint := owner_complaint(username):
         raise LoginDenied(
-            f"The username {username!r} can't be an owner of certificates: it {complaint}. {_ASK_FOR_GROUP}"
+            f"You can't log in as {username!r}: your username would be the owner name of your certificates, but it "
+            f"{complaint}. {_ASK_FOR_GROUP}"
         )
     if username == OWNER:
         raise LoginDenied(f"The username '{username}' is reserved for this server's own certificates. {_ASK_FOR_GROUP}")

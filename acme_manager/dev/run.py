@@ -188,8 +188,8 @@ def _added_issuers(folder: Folder) -> dict[str, Any]:
     except (yaml.YAMLError, TypeError, KeyError, ValueError):
         copy = folder.server_config.replace(folder.path / "config.yml.unreadable")
         _log.warning(
-            "config.yml is invalid and is being regenerated. If you added issuers to it, copy them from the old "
-            "file (see the copy field)",
+            "config.yml is invalid and is being regenerated. The old file is saved as config.yml.unreadable. "
+            "If you had added issuers, copy them from the old file into the new config.yml",
             path=str(folder.server_config),
             copy=str(copy),
         )

@@ -130,7 +130,11 @@ class Secrets:
         if known is not None:
             return known
         if self.storage is None:
-            raise DnsFailed(f"{where}: there is no connection to Vault", cause="unavailable")
+            raise DnsFailed(
+                f"{where}: there is no connection to Vault yet; wait until the server has finished starting, "
+                "then try again",
+                cause="unavailable",
+            )
         try:
             found = (await self.storage.get(path)).value
         except Unavailable as error:

@@ -100,8 +100,8 @@ class PersistSolver(msgspec.Struct, frozen=True):
         usable = [one for one in challenges if one.identifier.type is IdentifierType.DNS and one.issuers]
         if unknown := [one.identifier for one in challenges if one not in usable]:
             raise DnsFailed(
-                f"{PERSIST_TYPE}: the CA does not specify a record for {listed(unknown)}; choose another challenge "
-                "type",
+                f"{PERSIST_TYPE}: the CA did not provide the details needed to create a TXT record for "
+                f"{listed(unknown)}; choose another challenge type",
                 cause="input",
             )
 
@@ -126,7 +126,6 @@ class PersistSolver(msgspec.Struct, frozen=True):
         """Raise DnsFailed if another kind of solver left something behind."""
         if traces:
             raise DnsFailed(
-                "the response to an earlier challenge was not removed, because the certificate's challenge type has "
-                f"since changed to {PERSIST_TYPE}. If an old _acme-challenge TXT record remains in DNS, delete it "
-                "manually"
+                "an old _acme-challenge TXT record of an earlier order was not removed, because the certificate's "
+                f"challenge type has since changed to {PERSIST_TYPE}. If the record still exists, delete it manually"
             )

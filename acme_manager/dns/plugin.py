@@ -243,8 +243,9 @@ class PluginSessions:
             session.let_go()
             del self._sessions[key]
             raise session.error or DnsFailed(
-                f"the DNS plugin exited without keeping the TXT record {key[0]} in place; fix the plugin so that "
-                "it keeps running until the validation has ended"
+                f"the DNS plugin exited without keeping the TXT record {key[0]} in place. This kind of plugin "
+                "must keep running after it creates the record, so that it can remove the record after validation: "
+                "fix the plugin"
             )
 
     async def remove(self, key: tuple[str, str], within: float) -> bool:

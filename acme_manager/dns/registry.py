@@ -308,8 +308,8 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
         others = [
             Complaint(
                 name,
-                f"is supported only by lego, but this DNS provider uses the lexicon library; "
-                f"remove the variable, or add lego: {how_to_add('lego')}",
+                f"is supported only by lego, an optional DNS library, but this provider currently uses the lexicon "
+                f"library. Remove the variable, or install lego on this server: {how_to_add('lego')}",
             )
             for name in sorted(own_variables(lego, environ))
             if name.removesuffix("_FILE") not in mine and name not in mine and not name.endswith(COMMON)
@@ -490,7 +490,9 @@ class Registry:
         yield from misspelt(name, environ)
         if name in PREFIXES and (gss := wants_gss(environ)) and find_spec("lego_bridge") is None:
             yield Complaint(
-                gss, f"requires lego, which is not installed, so DNS updates are not signed: {how_to_add('lego')}"
+                gss,
+                f"is ignored because the optional DNS library lego is not installed, so DNS updates are not signed "
+                f"with GSS-TSIG (Kerberos). To install lego: {how_to_add('lego')}",
             )
         sources = [source for source in self.sources if not isinstance(source, PluginSource)]  # these get none
         found = [one for source in sources for one in source.providers() if one.name == name]

@@ -73,9 +73,9 @@ def with_new_root(bundle: str, now: datetime, crl_base_url: str = "") -> str:
     found = authorities(bundle)
     if not found or "PRIVATE KEY" not in found[0]:
         raise Conflict(
-            "the root key of this private CA is offline. Create the new root on the offline machine, and sign a new "
-            "intermediate with it: run 'acme-manager-server storage ca-request', then 'acme-manager-server storage "
-            "ca-signed FILE'"
+            "the root of this private CA can't be rotated here, because the root key is offline. On this server, run "
+            "'acme-manager-server storage ca-request'. On the offline machine, create a new root and sign the request "
+            "with it. Then import the result on this server with 'acme-manager-server storage ca-signed FILE'"
         )
     root = _make("root", None, now - _EARLIER, _ROOT)
     intermediate = _make("CA", root, now - _EARLIER, _INTERMEDIATE, crl_base_url)

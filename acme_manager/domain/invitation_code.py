@@ -40,7 +40,10 @@ class InvitationCode(msgspec.Struct, frozen=True):
         letters = re.sub(r"[\s-]", "", text).lower().translate(_ALIKE)
         if not re.fullmatch(r"[a-z2-7]{24}", letters):
             raise InvalidRequest(
-                "the code must have 24 letters and digits, in groups of four: copy the complete code again", "code"
+                "the code must have 24 letters and digits, in groups of four. Copy the complete code again: from the "
+                "install command in the web UI (for a host), or from the output of `acme-manager-server invite` (for "
+                "a cluster node)",
+                "code",
             )
         return cls("-".join(re.findall("....", letters)))
 
@@ -65,7 +68,8 @@ class InvitationCode(msgspec.Struct, frozen=True):
         except (InvalidTag, ValueError):
             raise InvalidRequest(
                 "the response of the other node can't be decrypted with this code, and may have been altered in "
-                "transit: check the node's URL, and try again with a new code",
+                "transit. Check that node's URL, create a new join code there with `acme-manager-server invite`, and "
+                "try again",
                 "code",
             ) from None
 

@@ -320,7 +320,7 @@ def check_no_hidden_names(csr: bytes, identifiers: Sequence[Identifier]) -> None
         if as_stored(name) not in requested:
             raise InvalidRequest(
                 f"invalid 'csr' parameter: its subject has the common name {shortened(name, _LONGEST_COMMON_NAME)!r}, "
-                "which is not a requested name. Create a CSR with a single common name",
+                "which is not a requested name. Create a CSR whose only common name is one of the requested names",
                 "csr",
             )
     if _has_second_list_of_names(request):

@@ -161,7 +161,9 @@ def check_name_pattern(pattern: str, where: str) -> None:
             continue
         if example == filled.lower() or matches(example, (pattern,)):
             return
-        wrong = InvalidRequest(f"write the name in its normalized form, '{example}'")
+        wrong = InvalidRequest(
+            f"names are compared after normalization, so write the name in its normalized form, '{example}'"
+        )
     reason = str(wrong).removeprefix(f"invalid '{where}' parameter: ")
     raise InvalidRequest(f"invalid '{where}' parameter: '{pattern}' can never match a name: {reason}", where)
 

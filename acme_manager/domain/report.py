@@ -164,15 +164,33 @@ def check_report(report: Report) -> None:
         for index, one in enumerate(report.certificates):
             complaints += _check(one, f"certificates/{index}/")
     if len(report.foreign) > MOST_FOREIGN:
-        complaints.append(Complaint("foreign", f"'foreign' has more than {MOST_FOREIGN} elements"))
+        complaints.append(
+            Complaint(
+                "foreign",
+                f"'foreign' has more than {MOST_FOREIGN} elements: an agent's report may list at most "
+                f"{MOST_FOREIGN} unmanaged certificates, so send fewer",
+            )
+        )
     for index, other in enumerate(report.foreign[:MOST_FOREIGN]):
         complaints += _texts(f"foreign/{index}/", attrs.asdict(other))
     if len(report.undone) > MOST_UNDONE:
-        complaints.append(Complaint("undone", f"'undone' has more than {MOST_UNDONE} elements"))
+        complaints.append(
+            Complaint(
+                "undone",
+                f"'undone' has more than {MOST_UNDONE} elements: an agent's report may list at most "
+                f"{MOST_UNDONE} rolled-back installations, so send fewer",
+            )
+        )
     for index, why in enumerate(report.undone[:MOST_UNDONE]):
         complaints += _texts(f"undone/{index}/", {"why": why})
     if len(report.crls) > MAX_CRLS:
-        complaints.append(Complaint("crls", f"'crls' has more than {MAX_CRLS} elements"))
+        complaints.append(
+            Complaint(
+                "crls",
+                f"'crls' has more than {MAX_CRLS} elements: an agent's report may list at most {MAX_CRLS} "
+                "installed CRLs, so send only those that expire first",
+            )
+        )
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
         complaints += _check_crl(crl, f"crls/{index}/")
     raise_if_any(complaints)

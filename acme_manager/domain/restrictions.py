@@ -17,6 +17,8 @@ from acme_manager.domain.token import Scope, Token, maker_of
 from acme_manager.errors import NameNotAllowed
 
 _MAX_COMPARED_NAMES = 100  # when looking for a similar name to suggest
+_ISSUER_ADVICE = "; your access is limited to other issuers. Choose one of those, or ask an administrator for access"
+_NAMES_ADVICE = "; your access is limited to other names. Remove the listed names, or ask an administrator for access"
 
 
 def administrator_for(owner: str, actor: str = "administrator") -> Token:
@@ -39,11 +41,12 @@ def refused_names(patterns: tuple[str, ...], identifiers: Iterable[Identifier]) 
 def check_token_restrictions(token: Token, issuer: str, identifiers: Iterable[Identifier]) -> None:
     """Raise NameNotAllowed if the token's `issuers` or `domains` don't cover a certificate."""
     if not allows_issuer(token.issuers, issuer):
-        raise NameNotAllowed(f"you may not use issuer '{issuer}'{did_you_mean(issuer, token.issuers)}", issuer)
+        advice = did_you_mean(issuer, token.issuers) or _ISSUER_ADVICE
+        raise NameNotAllowed(f"you may not use issuer '{issuer}'{advice}", issuer)
     refused = refused_names(token.domains, identifiers)
     if refused:
         suggestion = did_you_mean_domain(refused[:_MAX_COMPARED_NAMES], token.domains[:_MAX_COMPARED_NAMES])
-        raise NameNotAllowed(f"you may not request: {listed(refused)}{suggestion}", refused[0])
+        raise NameNotAllowed(f"you may not request: {listed(refused)}{suggestion or _NAMES_ADVICE}", refused[0])
 
 
 def has_grant(token: Token, team: Team, issuer: str) -> bool:

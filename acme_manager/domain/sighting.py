@@ -157,7 +157,9 @@ def findings_in(content: PkiFile, now: datetime, file: str = "") -> Findings:
 def read_findings(told: Findings, owner: str, now: int, reporter: str = "") -> Mapping[str, Sighting]:
     """Return what was told by key, without what is over already. Raises InvalidRequest."""
     if not told.by:
-        raise InvalidRequest("missing 'by': specify the name of the scanner or host that found the certificates", "by")
+        raise InvalidRequest(
+            "missing 'by' parameter: set it to the name of the scanner or host that found the certificates", "by"
+        )
     found = {}
     for index, one in enumerate(told.found):
         where = f"found/{index}/certificate"

@@ -207,7 +207,10 @@ def authenticate(token: Token, secret: str, at: datetime) -> None:
     try:
         expired = _is_over(_end_of_secret(token, found), at)
     except ValueError as error:
-        raise NotAuthenticated("could not parse token expiration time") from error
+        raise NotAuthenticated(
+            "could not parse token expiration time: the value stored on the server is invalid. Ask an administrator "
+            "for a new token"
+        ) from error
     if expired:
         raise NotAuthenticated("token expired")
 

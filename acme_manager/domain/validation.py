@@ -67,7 +67,10 @@ def validate_certificate(
         defect = _find_defect(chain, csr, identifiers, replaces, private_ca=private_ca)
         objections = [] if defect else list(_client_objections(chain, identifiers))
     except (*UNREADABLE_X509, InvalidRequest) as error:
-        raise CertificateRejected(f"the certificate can't be read: {error}", chain) from error
+        raise CertificateRejected(
+            f"the certificate that the CA returned can't be read: {error}. Report this error to the CA's operator",
+            chain,
+        ) from error
     if defect:
         raise CertificateRejected(defect, chain)
     tolerated = _names_of(replaces) if objections else set()

@@ -97,7 +97,7 @@ async def test_all_records_that_are_missing_are_told_and_the_others_not() -> Non
 async def test_a_ca_that_does_not_say_its_name_and_an_address_are_told() -> None:
     solver = PersistSolver(lambda: MemoryLookup({}), At())
     for one in (challenge("a.test", issuers=()), challenge("192.0.2.1")):
-        with pytest.raises(DnsFailed, match="does not specify a record for"):
+        with pytest.raises(DnsFailed, match="needed to create a TXT record for"):
             await solver.plan([one])
 
 
