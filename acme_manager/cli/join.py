@@ -77,8 +77,8 @@ def _run(flags: JoinFlags, host: str) -> int:
     print(f"\nWritten: {', '.join(map(str, [*written, *([places.defaults] if there else [])]))}")
     if config.embedded and not StorageFolder(config.embedded.path).is_new:
         print(
-            "\nThis host has storage data from an earlier installation. The old data is being moved aside, "
-            "not deleted, so that the host can join the cluster."
+            "\nThis host has storage data from an earlier installation. So that the host can join the cluster, "
+            "the old data is moved to the directory shown below. Nothing is deleted."
         )
         storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
     if wanted and places.defaults and not there:
@@ -87,7 +87,10 @@ def _run(flags: JoinFlags, host: str) -> int:
         print(f"Copy these files from another node to the same paths on this host: {', '.join(missing)}")
     place = f" in FLAGS of {places.defaults}" if places.has_service else ""
     if other.url.startswith("https:") and not (config.tls.is_on or any(_HAS_TLS in one for one in (*present, *wanted))):
-        print(f"If the other nodes use {_HAS_TLS}* flags, copy their TLS files and set the same flags{place}.")
+        print(
+            f"If the other nodes set flags that start with {_HAS_TLS}, set the same flags{place}, and copy the files "
+            "that those flags name to this host."
+        )
     if not (fits := own_members(config.common.ring_members)):
         print(
             f"None of the addresses in common.ring_members belongs to this host: "

@@ -111,7 +111,7 @@ def _run(flags: SetupFlags) -> int:
     try:
         plan = _plan(_web_server(flags.web_server, ask), offer, places)
         if plan.change and not _is_agreed(plan, offer.names[0], ask, yes=flags.yes):
-            print("Nothing was changed. The install command can still be used.")
+            print("Nothing was changed. The enrollment token is unused, so you can run the install command again.")
             return 1
     except AcmeManagerError as error:
         with suppress(AcmeManagerError):  # the server's page says why the code, which still works, was not used
@@ -123,8 +123,11 @@ def _run(flags: SetupFlags) -> int:
         if flags.client_cert_file:
             places.write_client_certificate(host.tls.client_cert_file, host.tls.client_key_file)
         others = _carry_out(plan, offer.names[0], host)
-    where = f"{plan.server.facts.name} serves it" if plan.server else f"its files: {' '.join(plan.paths)}"
-    print(f"\n{offer.names[0]} is installed{' and renews automatically' if places.has_service else ''}; {where}.")
+    where = f"{plan.server.facts.name} now serves it" if plan.server else f"these are its files: {' '.join(plan.paths)}"
+    print(
+        f"\nThe certificate for {offer.names[0]} is installed"
+        f"{' and renews automatically' if places.has_service else ''}; {where}."
+    )
     if not places.has_service:
         print(_WITHOUT_SERVICE)
     lineages = certbot.superseded_lineages(places.path, offer.names, plan.change.previous if plan.change else ())
@@ -323,7 +326,7 @@ def undo(places: AgentPlaces, ask: Dialogue, *, yes: bool) -> int:
     done, facts = known[0], known[0].facts
     server, own = WEB_SERVERS.get(facts.web_server), done.own()
     edits = done.edits() if server and server.is_here else ()
-    print(f"\nThis undoes the setup for {facts.name}. Changes made since then are kept.")
+    print(f"\nThis undoes what the setup changed for {facts.name}. Your own later edits to the files are kept.")
     show(edits)
     default = "yes" if ask.at_terminal else None
     if not ask.ask("-yes", "Undo the setup?", yes_or_no, answer="yes" if yes else "", default=default):

@@ -52,7 +52,12 @@ async def _run(action: str, arguments: list[str], flags: Flags) -> int:
     if config.embedded is None and action != "ca-signed":  # a Vault may lack the CRL of its root, too
         raise ConfigInvalid(
             flags.config_path,
-            [Complaint("storage.embedded", "is missing: this command only works with embedded storage")],
+            [
+                Complaint(
+                    "storage.embedded",
+                    "is not set, so this command does not apply. With Vault storage, use Vault's own tools",
+                )
+            ],
         )
     act_as_server(config)
     flags = with_members(flags, config.common.ring_members)
@@ -144,9 +149,9 @@ async def _reset(config: Config, flags: Flags) -> int:
             raise NotFound(f"there is no storage data in {path}, so there is nothing to reset")
         if not await administration.others_work(node):
             raise Conflict(
-                "reset refused: this node may have the only copy of the data, because the other nodes have no working "
-                f"storage. Start the other nodes, run `{PROGRAM} status` on each, and follow its advice. To discard "
-                f"all data instead, move the contents of {path} away on every node"
+                "reset refused: this node may have the only copy of the data, because no other node answers with "
+                f"working storage. Start any node that is stopped, run `{PROGRAM} status` on each node, and follow its "
+                f"advice. To discard all data instead, move all files out of {path} on every node"
             )
         kept = folder.set_aside(completed)
         command = HostCommand("storage reset", "storage.reset", str(kept))
@@ -181,8 +186,9 @@ async def _use_signed(config: Config, _flags: Flags, file: Path) -> int:
     for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
     print(
-        f"{file} was imported; no further action is needed. The server loads it within an hour, or on restart. A new "
-        "intermediate CA starts issuing certificates within a week."
+        f"{file} was imported; no further action is needed. The server loads it within an hour, or on restart. If the "
+        "file contains a new intermediate CA, that CA takes over within a week; the current intermediate CA issues "
+        "certificates until then."
     )
     return 0
 

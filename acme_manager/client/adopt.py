@@ -286,13 +286,16 @@ def suggestion(config: ClientConfig, finding: Search) -> str:
 def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertificate, now: datetime) -> KnownCertificate:
     """Install a certificate that was found. Raises InstallRefused, and InvalidRequest for a wrong renewal window."""
     if common.certificate_dir is None or not common.certificate_deploy:
-        raise InstallRefused("installing files is disabled: set certificate_deploy and certificate_dir in 'common'")
+        raise InstallRefused(
+            "installing files is disabled: in the 'common' section of the agent's configuration, set "
+            "'certificate_deploy: true' and 'certificate_dir: DIRECTORY'"
+        )
     window = parse_window(wanted.renewal_days or common.cert_days_renewal)
     order_from = draw(found.not_before, found.not_after, window, wanted.identity).at
     if order_from <= now:
         raise InstallRefused(
-            f"the certificate has been due for renewal since {order_from:%Y-%m-%d}, so the next run orders a new "
-            "certificate instead of importing this one"
+            f"the certificate has been due for renewal since {order_from:%Y-%m-%d}, so it is not imported. No action "
+            "is needed: the agent's next run orders a new certificate"
         )
     versions = CertificateFiles(common=common, identity=wanted.identity, wanted=wanted)
     certificate = found.certificate + found.chain if wanted.bundle else found.certificate

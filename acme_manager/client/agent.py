@@ -70,7 +70,8 @@ async def run_once(runner: Runner) -> int:
         _log.error("agent run incomplete; fix the problem in the err field", err=problem, told="undone")
     for unseen in outcome.unseen:
         _log.warning(
-            "delivery to a destination is not verified; check that the destination uses the new certificate",
+            "the agent could not confirm that a device or service listed in 'destinations' uses the new certificate; "
+            "check this on that system",
             what=unseen,
             told="unseen",
         )

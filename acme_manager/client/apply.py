@@ -135,8 +135,8 @@ class StepRunner:
                 refusal.args = (f"{refusal}; {advice}",)
                 raise
             _log.info(
-                "the certificate's private key was rejected, so the order is repeated with a new key. No action is "
-                "needed",
+                "the CA or the ACME Manager server rejected the certificate's key (see the reason field), so the "
+                "agent orders again with a new key",
                 certificate=step.identity,
                 reason=str(refusal),
             )
@@ -246,8 +246,9 @@ class StepRunner:
             return
         if self.pull or step.wanted is None:
             raise StepFailed(
-                "the certificate's private key is neither on this host nor in the backup. Copy the key file here, or, "
-                "if this host doesn't need the certificate, use a token that has no access to it"
+                "the certificate's private key is neither on this host nor in the backup. Copy the key file from the "
+                "host that requested the certificate to the same place in this host's certificate_dir. If this host "
+                "doesn't need the certificate, give the agent a token that excludes it, so that the agent skips it"
             )
         if step.action is StepKind.RESTORE:
             _log.info(
@@ -269,17 +270,17 @@ class StepRunner:
             key_holders = [host for host, installed in others.items() if installed == present.fingerprint]
             hosts = " or ".join(sorted(key_holders or others))
             raise StepFailed(
-                f"{wrong}, because {hosts} requests the same certificate. Copy the key file from that host, give the "
-                "certificate a different 'name' on this host, or set certificate_backup (needs storage.vault) on "
-                "both hosts"
+                f"{wrong}, because {hosts} requests the same certificate with another key. Do one of these: copy "
+                "the key file from that host; give the certificate a different 'name' on this host; or set "
+                "certificate_backup on both hosts (needs storage.vault in each agent's configuration)"
             )
         installed = describe((await self._installed(step)).certificate)
         due = installed.not_before + (installed.not_after - installed.not_before) / 2
         if self.tools.clock.now() < due and not self.tools.forced:
-            when = f"on {due:%Y-%m-%d}. To order now, run: systemctl reload acme-manager-client"
+            when = f"on {due:%Y-%m-%d}, automatically. To order now, run: systemctl reload acme-manager-client"
             raise StepFailed(
-                f"{wrong}, possibly because this host was restored from a backup. A new certificate for this key will "
-                f"be ordered {when}"
+                f"{wrong}, possibly because this host was restored from a backup. A new certificate for this host's "
+                f"private key will be ordered {when}"
             )
         await self._remake(
             replace(step, spared="another host with the same host name may still use the old certificate")
@@ -357,8 +358,9 @@ class StepRunner:
         self.tools.metrics.listed.differ[step.identity] = differs = told.fingerprint != fingerprint(stored.cert)
         if differs:
             _log.warning(
-                "the certificate from the server does not have the fingerprint that the server lists for it; the "
-                "agent uses it anyway. If this repeats, renew the certificate on the server",
+                "the certificate from the server does not have the fingerprint that the server lists for it. The "
+                "agent uses the certificate that it received. No action is needed unless this "
+                "repeats; in that case, renew the certificate on the server",
                 certificate=step.identity,
             )
         on_device = step.wanted is not None and step.wanted.device_key  # client/destinations brings it there
@@ -471,7 +473,8 @@ class StepRunner:
             if common.certificate_keyfile_no_generate:
                 raise StepFailed(
                     "there is no key file, and certificate_keyfile_no_generate is set: put the private key into "
-                    "certificate_dir, or remove that setting"
+                    "certificate_dir, named like the certificate file but with the key extension "
+                    "(certificate_keyfile_ext), or remove certificate_keyfile_no_generate"
                 )
         kind = wanted.key_type or DEFAULT_KEY_TYPE
         used = step.present.csr if step.new_key and step.present is not None else ""

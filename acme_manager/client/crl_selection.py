@@ -86,8 +86,8 @@ class CrlSelector:
                 if dropped <= self._droppable[signer]:
                     return False
             _log.info(
-                "the server's CRL omits revoked certificates that this host's CRL lists; sending this host's CRL so "
-                "that the server revokes them again. No action is needed",
+                "the server's CRL lacks some revocations, for example after a restore; the agent sends its own copy "
+                "of the CRL so that the server can restore them",
                 issuer=self.issuer,
                 count=len(dropped),
             )

@@ -92,7 +92,11 @@ class DestinationProgram:
         except ProgramFailed as error:
             if device is None or not (device.hook and device.limits):
                 raise
-            raise ProgramFailed(f"{error} (limitation of {device.name}: {device.limits})", error.cause) from None
+            raise ProgramFailed(
+                f"{error} (check that the certificate's settings respect this limitation of {device.name}: "
+                f"{device.limits})",
+                error.cause,
+            ) from None
 
     async def run(self, action: str, **facts: object) -> Mapping[str, Any]:
         """Have the program do something, and return its answer. Raises ProgramFailed."""
@@ -168,8 +172,8 @@ async def request_of(program: DestinationProgram, wanted: WantedCertificate) -> 
         parse_csr(csr)
     except InvalidRequest as error:
         raise ProgramFailed(
-            f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}. Check the "
-            "'csr' field in the output of this destination's program"
+            f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}. Fix the "
+            "'csr' field in the JSON output of the program that is configured for this entry of 'destinations'"
         ) from None
     return csr
 

@@ -74,7 +74,8 @@ class ClientFlags:
     check_config_interval: float = flag(
         "client.check-config-interval",
         300.0,
-        "How often the agent rereads its configuration, asks the server for new certificates, and installs them.",
+        "How often the agent rereads its configuration, asks the server for new certificates, and installs them. "
+        "A duration such as 5m.",
         low=_SOON,
     )
     cleanup_enabled: bool = flag(
@@ -91,8 +92,8 @@ class ClientFlags:
     max_deletions: str = flag(
         "client.max-deletions",
         "1",
-        "Safety limit: how many certificates the agent may delete at once after they were removed from its "
-        "configuration, or 'unlimited'. Above the limit, it deletes none.",
+        "Safety limit: how many certificates the agent may delete on the server at once, after you remove them from "
+        "the agent's configuration. A number or 'unlimited'. If more are due, the agent deletes none.",
     )
     once: bool = flag(
         "client.once", False, "Request, renew and install certificates once, then exit. Useful with cron."
@@ -113,7 +114,7 @@ class ClientFlags:
         "yes",
         False,
         "Skip the confirmation prompt of the revoke and delete commands. With the renew command, order the "
-        "certificate even if the check before the order finds a problem.",
+        "certificate even if the preflight check (such as DNS and CAA) finds a problem.",
     )
     config_check: bool = flag("config-check", False, "Validate the configuration file, then exit.")
     config_check_lenient: bool = flag(

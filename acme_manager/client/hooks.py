@@ -202,7 +202,8 @@ async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
         await trio.to_thread.run_sync(partial(tools.files(identity).install, newer, tools.clock.now(), bundle=False))
     except InstallRefused as error:
         _log.error(
-            "the new certificate could not be reinstalled after a rollback; the next run downloads it again",
+            "the rollback did not help, and the new certificate could not be put back, so the previous certificate "
+            "stays installed. The next run tries again; if this repeats, fix the cause in the err field",
             certificate=identity,
             err=str(error),
         )

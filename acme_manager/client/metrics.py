@@ -142,8 +142,8 @@ class ClientMetrics:
         )
         self.held_back = gauge(
             "client_deletions_held_back",
-            "Certificates that were removed from the configuration, but whose deletion is held back; "
-            "`acme-manager-client status` shows why",
+            "Certificates that were removed from the configuration, but that the agent has not deleted yet, for "
+            "example because of -client.max-deletions; `acme-manager-client status` shows why",
         )
         self.served = seen(
             "local_certificate_served",

@@ -59,12 +59,14 @@ def _record_failure(task: OptionalTask, metrics: ClientMetrics, reason: str, **f
     metrics.optional_failures.labels(task, reason).inc()
     if task is OptionalTask.VERIFICATION:
         _log.warning(
-            "verification failed, certificates are installed as usual. The agent could not check which certificates "
-            "the services use; no action is needed unless this repeats",
+            "the agent could not check which certificates the services use. Certificate installation is not "
+            "affected. If this repeats, fix the cause shown in this log line",
             told="unseen",
             **fields,
         )
     else:
         _log.warning(
-            f"{task} failed, certificates are installed as usual. No action is needed unless this repeats", **fields
+            f"{task} failed. Certificate installation is not affected. If this repeats, fix the cause shown in this "
+            "log line",
+            **fields,
         )

@@ -127,7 +127,8 @@ async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
     except (ManagerUnavailable, ManagerRefused, ConfigInvalid) as error:
         await trio.to_thread.run_sync(_enqueue, queue, entries)
         print(
-            f"the certificate could not be reported, and is queued in {queue} for the next run: {error}",
+            f"the certificate could not be reported to the ACME Manager server: {error}. The report is queued in "
+            f"{queue}, and is sent the next time this command runs",
             file=sys.stderr,
         )
     return OK

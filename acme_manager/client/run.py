@@ -276,8 +276,8 @@ class Runner:
         self.metrics.clock_ahead.set(situation.now - server)
         if len(situation.clocks) > 1:
             _log.warning(
-                "the clocks of this host and the server differ: check NTP on both. A scheduled certificate deletion "
-                "waits until both clocks have reached its time",
+                "the clocks of this host and the server differ: check NTP on both. Until the clocks agree, scheduled "
+                "certificate deletions may be late",
                 ahead_by=span(situation.now - server) if situation.now > server else f"-{span(server - situation.now)}",
             )
 

@@ -217,8 +217,8 @@ class Readers:
         """Listen until cancelled. Returns at once where the kernel doesn't tell, which is logged."""
         if os.geteuid():
             _log.info(
-                "the agent is not running as root and may miss services on this host. To verify a service, set "
-                "'check: host:port' on its certificate"
+                "the agent is not running as root and may not find all services that use its certificates. To verify "
+                "a service, add 'check: host:port' to the certificate's entry in the agent's configuration"
             )
             return
         self._events = self._libc.fanotify_init(_CLOSE_ON_EXEC | _NON_BLOCKING, os.O_RDONLY | os.O_CLOEXEC)

@@ -352,7 +352,8 @@ async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
 async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> Leaf:
     if check.protocol == "mysql":  # it has one certificate, and blocks hosts whose handshakes fail
         raise HandshakeRefused(
-            f"MySQL has only one certificate, so the agent can't verify a separate {key_type} certificate there"
+            f"MySQL can serve only one certificate, so the agent can't verify an additional {key_type} certificate "
+            "on it. Remove the MySQL 'check' from the certificate that MySQL does not use"
         )
     with suppress(trio.BrokenResourceError):
         return await _ask(check, name, partial(shown, protocol=check.spoken, key_type=key_type))
@@ -364,7 +365,10 @@ async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> L
             f"{key_type} certificate"
         ) from error
     if leaf is None:
-        raise HandshakeRefused(f"the server has no {key_type} certificate")
+        raise HandshakeRefused(
+            f"the checked service has no {key_type} certificate: add the certificate to the service's configuration, "
+            "then reload the service"
+        )
     return leaf
 
 

@@ -175,7 +175,9 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         try:
             return read(source(self.paths, name))
         except OSError as error:
-            raise InstallRefused(f"{name} can't be read: {error}") from error
+            raise InstallRefused(
+                f"{name} can't be read: {error}. Check that the agent's user may read this file"
+            ) from error
 
 
 def observe(common: CommonSection, subject: Subject) -> OnDisk:

@@ -136,8 +136,8 @@ def rehearse(paths: Paths, ownership: Ownership, mode: int | None, *, folder_mod
                 raise InstallRefused(f"{paths.store.parent} {_ONE_MODE.format(found, mode)}")
             if mode is None and found & _OTHERS_READ:
                 _log.warning(
-                    "every user of this host can read the private keys: mount the file system with a stricter file "
-                    "mode",
+                    "every user of this host can read the private keys, because the folder's file system ignores "
+                    "chmod: remount it with a stricter mode, such as file_mode=0600 for CIFS",
                     folder=paths.store.parent,
                 )
     except OSError as error:

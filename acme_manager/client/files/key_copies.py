@@ -34,8 +34,8 @@ def align_stored_copies(paths: Paths) -> None:
         return  # another agent that shares the folder is replacing versions, and aligns them afterwards
     except OSError as error:
         _log.warning(
-            "a stored copy of a key keeps its old access rights: give the file in the path field the same owner and "
-            "mode as the current private key file, or delete the copy",
+            "the owner and mode of a saved copy of a private key could not be updated: give the file in the path "
+            "field the same owner and mode as the current private key file, or delete the copy",
             path=str(error.filename or paths.versions),
             err=error.strerror,
         )

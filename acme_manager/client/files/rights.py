@@ -159,7 +159,8 @@ def _id(name: str, kind: str, find: Callable[[str], int]) -> int:
         return find(name)
     if name.isascii() and name.isdecimal() and int(name) < _MOST_IDS:
         return int(name)  # containers have users that their host has no name for
-    hint = ": set the user in 'owner' and the group in 'group'" if ":" in name else ""
+    advice = f": create the {kind}, or correct the certificate's 'owner' or 'group' setting"
+    hint = ": set the user in 'owner' and the group in 'group'" if ":" in name else advice
     raise LookupError(f"there is no {kind} '{name}' on this host{hint}")
 
 

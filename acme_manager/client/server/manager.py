@@ -129,7 +129,9 @@ class Manager:
                     "upgrade the server first. If it is behind a reverse proxy, the proxy must forward "
                     f"{UPGRADE_SCRIPT_PATH}"
                 )
-                raise ManagerRefused(f"{_public(url)} offers no upgrade of the agent: {advice}", response.status_code)
+                raise ManagerRefused(
+                    f"{_public(url)} does not provide the agent's upgrade script: {advice}", response.status_code
+                )
             if response.is_success and response.headers.get("Content-Type", "").startswith("text/plain"):
                 return response.text
             trouble = message(response)
@@ -286,7 +288,10 @@ class Manager:
                 pause = self._pause(attempt, asked_for)
                 _log.debug("server did not answer", path=path, error=trouble, retry_in=round(pause, 3))
                 await trio.sleep(pause)
-        raise ManagerUnavailable(f"no server answered {method} {path.partition('?')[0]}: {trouble}")
+        raise ManagerUnavailable(
+            f"no server answered {method} {path.partition('?')[0]} (check that the ACME Manager server is running and "
+            f"reachable): {trouble}"
+        )
 
     async def _change(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, *, patience: float | None = None
@@ -322,7 +327,10 @@ class Manager:
                 if isinstance(error, _UNSENT) or str(error) == NEEDS_CERTIFICATE:
                     self._turn_to_the_next()
                     continue
-                raise ManagerUnavailable(f"{method} {path} was sent, but its outcome is unknown: {trouble}") from error
+                raise ManagerUnavailable(
+                    f"{method} {path} was sent, but its outcome is unknown (check `acme-manager-client status` "
+                    f"before you repeat the request): {trouble}"
+                ) from error
             # A renewal that was carried out would be carried out again.
             changing = _LEADERLESS if path == "/certificate/renew" else (*_LEADERLESS, _CUT_OFF)
             if response.status_code == httpx.codes.SERVICE_UNAVAILABLE and _problem(response).get("type") in changing:
@@ -335,7 +343,10 @@ class Manager:
                 kind = OrderUnderWay if _problem(response).get("type") in _UNDER_WAY else tried
                 raise kind(f"{method} {path}: {message(response)}")
             return None if response.status_code == httpx.codes.NO_CONTENT else self._document(response)
-        raise ManagerUnavailable(f"no server can be reached for {method} {path}: {trouble}")
+        raise ManagerUnavailable(
+            f"no server can be reached for {method} {path} (check the network, and that the ACME Manager server is "
+            f"running): {trouble}"
+        )
 
     def _document(self, response: httpx.Response) -> Any:
         if response.status_code == httpx.codes.UNAUTHORIZED and self._access.remedy:

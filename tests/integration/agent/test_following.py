@@ -59,7 +59,7 @@ async def test_who_may_not_ask_or_can_ask_nobody_is_told_so() -> None:
     async with open_server() as server:
         for urls, token, expected, message in (
             ((f"{server.url}/api/v1",), "x", ManagerRefused, "invalid token format"),
-            ((NOBODY, NOBODY), "x", ManagerUnavailable, "no server answered GET /events: http:.*Connection refused"),
+            ((NOBODY, NOBODY), "x", ManagerUnavailable, "no server answered GET /events .*: http:.*Connection refused"),
         ):
             async with open_manager(Access(urls=urls, token=token), CommonSection()) as manager:
                 with pytest.raises(expected, match=message):

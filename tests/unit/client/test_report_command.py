@@ -107,7 +107,7 @@ async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_serve
         assert not queue.exists()
         for error in (ManagerRefused("token expired", 401), ManagerUnavailable("no server answered")):
             assert await report(host, **state, **EVENT | {"ENTRY_INDEX": "8"}, CERT_FILENAME=str(saved)) == OK
-            assert f"queued in {queue} for the next run: {error}" in capsys.readouterr().err
+            assert f"{error}. The report is queued in {queue}" in capsys.readouterr().err
         with pytest.raises(ManagerUnavailable):
             await report(host, **state)
     assert await report(host, **state) == OK

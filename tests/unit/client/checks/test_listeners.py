@@ -104,8 +104,8 @@ async def test_an_agent_that_is_not_root_says_once_that_it_can_not_look(monkeypa
     with structlog.testing.capture_logs() as logged:
         await Readers(lambda *_: None).run()
     assert [line["event"] for line in logged] == [
-        "the agent is not running as root and may miss services on this host. "
-        "To verify a service, set 'check: host:port' on its certificate"
+        "the agent is not running as root and may not find all services that use its certificates. "
+        "To verify a service, add 'check: host:port' to the certificate's entry in the agent's configuration"
     ]
 
 

@@ -202,7 +202,8 @@ async def test_a_gateways_page_is_told_when_no_server_has_answered() -> None:
         with pytest.raises(ManagerUnavailable) as caught:
             await api.certificates()
     assert str(caught.value) == (
-        "no server answered GET /certificate/metadata: http://two.test/api/v1/certificate/metadata answered with "
+        "no server answered GET /certificate/metadata (check that the ACME Manager server is running and reachable): "
+        "http://two.test/api/v1/certificate/metadata answered with "
         "the web page '502 Bad Gateway' (HTTP status 502)"
     )
 
