@@ -131,7 +131,10 @@ class PluginRunner:
             outcome = str(done.returncode)
         except trio.TooSlowError:
             outcome = "timeout"
-            raise PluginFailed(f"plugin '{plugin.name}' did not finish within {plugin.timeout:g} s (timeout)") from None
+            raise PluginFailed(
+                f"plugin '{plugin.name}' did not finish within {plugin.timeout:g} s (timeout); check why the plugin "
+                "is slow or hangs"
+            ) from None
         except ProgramRefused as error:
             outcome = "refused"
             raise PluginFailed(f"plugin '{plugin.name}' was not run: {error}") from error
@@ -160,8 +163,8 @@ class PluginRunner:
         if answer.returncode in _NOT_STARTED:
             tried = f"'{plugin.path} {_DESCRIBE}' exited with code {answer.returncode}"
             raise PluginFailed(
-                f"plugin '{plugin.name}' lacks a program that it needs: {tried}. Run that command on the server to "
-                "see which program is missing, and install the program"
+                f"plugin '{plugin.name}' needs a program that is missing. The test command {tried}. Run that command "
+                "on the server to see which program is missing, and install the program"
             )
         return {} if answer.returncode else answer.said
 

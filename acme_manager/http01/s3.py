@@ -55,8 +55,8 @@ class S3(Store):
             known = {name: place[name] for name in _PLACE}
         except KeyError as error:
             raise ChallengeFailed(
-                f"can't clean up an http-01 response in S3: the stored cleanup record has no {error}. The leftover "
-                "object is harmless"
+                f"can't clean up an http-01 response in S3: the stored cleanup record lacks the field {error}. The "
+                "leftover object is harmless; no action is needed"
             ) from None
         style, bundle = place.get("path_style") == "true", place.get("ca_bundle", "")
         config = S3Config(**known, path_style=style, ca_bundle=Path(bundle) if bundle else None)
@@ -84,7 +84,10 @@ class S3(Store):
                 return
             if pause is None or not (answer.is_server_error or answer.status_code == httpx.codes.TOO_MANY_REQUESTS):
                 status = f"{answer.status_code} {_reason(answer.text)}"
-                raise ChallengeFailed(f"{self._where(method)} failed with status {status}")
+                raise ChallengeFailed(
+                    f"{self._where(method)} failed with status {status} (check the S3 endpoint, the credentials and "
+                    "the bucket's permissions)"
+                )
             await trio.sleep(pause)
 
     async def _send_once(self, method: str, token: str, headers: Mapping[str, str], body: bytes) -> httpx.Response:
@@ -138,7 +141,7 @@ def read_credentials(environ: Mapping[str, str]) -> S3Credentials:
             "_FILE forms)"
         )
         raise ChallengeFailed(
-            f"{told} in the .env file next to config.yml on all nodes; the file is reloaded within 30 s"
+            f"{told} in the .env file next to config.yml on all nodes; the .env file is reloaded within 30 s"
         )
     return S3Credentials(access_key, secret_key, _in_header(environ, "AWS_SESSION_TOKEN"))
 

@@ -125,9 +125,9 @@ class StoreSolver(Solver):
         name = trace.get("store", "")
         if trace.get("type") != HTTP01 or name not in self.openers or "token" not in trace:
             raise ChallengeFailed(
-                "can't clean up the response to an earlier challenge, because its type "
-                f"({trace.get('type', 'no type')}) differs from the configured http-01. If an old _acme-challenge TXT "
-                "record remains in DNS, delete it manually"
+                f"can't clean up the response to an earlier challenge (type: {trace.get('type', 'no type')}), "
+                "because the issuer now uses http-01. If an old _acme-challenge TXT record remains in DNS, delete "
+                "it manually"
             )
         return self.openers[name](trace)
 

@@ -181,7 +181,9 @@ class Accounts:
         try:
             yield
         except (OSError, ValueError) as error:
-            raise AccountRefused(f"issuer '{self._config.name}': ACME account: {error}") from error
+            raise AccountRefused(
+                f"issuer '{self._config.name}': can't load or save the ACME account: {error}"
+            ) from error
         except IssuerRateLimited:
             raise
         except IssuanceFailed as error:
@@ -298,7 +300,8 @@ class Accounts:
         if not self._config.contacts and known_ca(identities).needs_contact:
             # Known in advance, because the refusal would use up the binding.
             raise IssuanceFailed(
-                f"issuer '{self._config.name}': this CA requires a contact email address for the account"
+                f"issuer '{self._config.name}': this CA requires a contact email address for the account; set the "
+                "issuer's 'contact' in config.yml"
             )
         wanted = messages.NewRegistration(
             terms_of_service_agreed=True, external_account_binding=await self._binding(key), **self._contact_if_any()

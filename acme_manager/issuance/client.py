@@ -88,8 +88,8 @@ class AcmeClient:
         url = await self.find_url(resource)
         if not url:
             raise IssuanceFailed(
-                f"issuer '{self.issuer}': the CA does not support this operation: its ACME directory has no "
-                f"'{resource}'"
+                f"issuer '{self.issuer}': the CA does not support the ACME operation '{resource}', which is missing "
+                "from its ACME directory. Check the issuer's ca_dir_url, or ask the CA's operator"
             )
         return url
 
@@ -344,4 +344,7 @@ async def needs_binding(issuer: IssuerConfig, environ: Mapping[str, str]) -> boo
         async with open_transport(issuer, common, environ, metrics, SystemClock()) as transport:
             directory = await AcmeClient(transport, RetryRules.of(common)).within(scope.deadline).directory()
             return bool(directory["meta"].external_account_required)
-    raise IssuerUnavailable(f"{issuer.ca_dir_url} did not answer within {_GLANCE:g} s")
+    raise IssuerUnavailable(
+        f"{issuer.ca_dir_url} did not answer within {_GLANCE:g} s; check that this URL is correct and reachable from "
+        "this host"
+    )

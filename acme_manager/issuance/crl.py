@@ -37,9 +37,14 @@ async def fetch_crl(
     try:
         target = parse_url(url)
     except httpx.InvalidURL as error:
-        raise IssuerUnavailable(f"{where}: the CRL address is not a valid URL: {error}") from error
+        raise IssuerUnavailable(
+            f"{where}: the CRL address in the certificate is not a valid URL: {error}. Report this to the CA's operator"
+        ) from error
     if target.scheme not in {"http", "https"} or not target.host or target.userinfo:
-        raise IssuerUnavailable(f"{where}: a CRL address must be an http or https URL without a user name")
+        raise IssuerUnavailable(
+            f"{where}: the CRL address in the certificate must be an http or https URL without a user name. Report "
+            "this to the CA's operator"
+        )
     request = new_request("GET", target, HEADERS, b"", {"timeout": TIMEOUT.as_dict()})
     async with wire or Connections(tls_context(config, environ), environ, most=1, idle=0) as opened:
         try:

@@ -149,8 +149,8 @@ class AcmeIssuer(PacedIssuer):
                 return await revoke(there, leaf, reason, earlier)
             except AcmeManagerError as error:  # that CA may have closed
                 _log.info(
-                    "can't revoke the certificate with an earlier ACME account of this issuer either. No action is "
-                    "needed unless the revocation as a whole fails",
+                    "can't revoke the certificate with one of this issuer's earlier ACME accounts; any remaining "
+                    "accounts are tried next",
                     account=earlier.url,
                     error=str(error),
                 )

@@ -149,8 +149,8 @@ class PkiSigner:
             raise rejection.of_issuer(name) from rejection
         if tolerated:
             _log.warning(
-                "the CA issued a certificate that clients may reject; it was accepted because it replaces an "
-                "existing certificate. Fix the cause shown in the reason field, then renew the certificate",
+                "the CA issued a certificate that clients may reject; it was accepted so that the renewal does not "
+                "fail. Fix the cause shown in the reason field, then renew the certificate again",
                 issuer=name,
                 reason=tolerated[0],
             )

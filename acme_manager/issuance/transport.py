@@ -184,7 +184,10 @@ class CaTransport:
                 response = await self._wire.handle_async_request(request)
                 received = await body_of(response, _LARGEST)
             if received is None:
-                raise httpx.DecodingError(f"the response has more than {_LARGEST} bytes", request=request)
+                raise httpx.DecodingError(
+                    f"the response has more than {_LARGEST} bytes and was discarded; check the issuer's ca_dir_url",
+                    request=request,
+                )
         except httpx.HTTPError as error:
             if isinstance(error, httpx.TimeoutException):
                 self._all.pace.refused(trio.current_time())

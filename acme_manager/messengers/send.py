@@ -196,7 +196,10 @@ async def send_webhook(url: str, secret: str, message: Message, at: datetime, en
         lost = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
         raise MessageFailed(masked(_plain(error), url), unsure=lost) from None  # the original error has the address
     if not answer.is_success:
-        raise MessageFailed(f"the webhook responded with status {answer.status_code}", refused=answer.is_client_error)
+        raise MessageFailed(
+            f"the webhook responded with status {answer.status_code}; check the webhook URL and the receiver's log",
+            refused=answer.is_client_error,
+        )
 
 
 def _plain(error: Exception) -> str:

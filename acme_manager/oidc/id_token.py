@@ -79,7 +79,8 @@ def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
         raise UnknownKey from None
     except _UNREADABLE as error:
         what = error.error if isinstance(error, JoseError) else "unreadable"
-        raise LoginFailed(f"the ID token is not valid: {_WORDS.get(what, 'it is not a signed JWT')} ({what})") from None
+        reason = _WORDS.get(what, "it is not a signed JWT; check the identity provider's token signing settings")
+        raise LoginFailed(f"the ID token is not valid: {reason} ({what})") from None
 
 
 _WORDS = {

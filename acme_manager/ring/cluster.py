@@ -103,8 +103,8 @@ class Ring(Cluster):
         core = Leadership(settings.lease, self.name, rng, now)
         if settings.force_new_cluster:
             _log.warning(
-                "FORCING A NEW CLUSTER: this node becomes the only node that votes in leader elections. All other "
-                "nodes must be permanently gone",
+                "FORCING A NEW CLUSTER: this node becomes the only node that votes in leader elections. This is "
+                "safe only if all other nodes are permanently shut down: stop any that still run",
                 name=self.name,
                 remedy=(
                     "remove -ring.force-new-cluster from this node's flags now, so that the next start does not "
@@ -181,8 +181,8 @@ class Ring(Cluster):
         term, _, sequence = stamp.partition(".")
         if not (term.isascii() and term.isdigit() and sequence.isascii() and sequence.isdigit()):
             raise InvalidRequest(
-                f"'{stamp}' is not a valid cluster state version (TERM.SEQUENCE): send the value from the server's "
-                "earlier response unchanged"
+                f"internal error: the leader's cluster state version '{stamp}' does not have the form TERM.SEQUENCE; "
+                "report this as a bug"
             )
         await self.replica.wait_for(Stamp(int(term), int(sequence)))
 
@@ -355,7 +355,9 @@ class Ring(Cluster):
             outlook = self.election.outlook()
             return NoQuorum(f"{cut_off}; {outlook}") if outlook else cut_off
         if trouble := self.election.trouble or self.election.unwritten.reason:
-            return StorageUnavailable(f"there is no leader, and none can be elected without storage: {trouble}")
+            return StorageUnavailable(
+                f"there is no leader, and none can be elected while storage is unavailable: {trouble}"
+            )
         outlook = self.election.outlook(after=ELECTED_BY) or "one will be elected within seconds"
         there = self.election.elsewhere()
         return NotLeader(outlook if there else f"there is currently no leader; {outlook}", there)
@@ -526,8 +528,8 @@ def _warn_if_open(ring: Ring) -> None:
         )
     elif ring.is_open:
         _log.warning(
-            "THE RING IS NOT ENCRYPTED: anyone who can reach the gossip port can read and change the cluster state, "
-            "and disrupt the cluster",
+            "CLUSTER GOSSIP TRAFFIC IS NOT ENCRYPTED: anyone who can reach the gossip port can read and change the "
+            "cluster state, and disrupt the cluster",
             address=join_host_port(*ring.address),
             remedy=runbook()["encryption"].advice,
         )

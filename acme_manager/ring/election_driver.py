@@ -161,8 +161,8 @@ class ElectionDriver:
                 self._confirmed, self._confirmed_at = number, began
         if self.trouble is not None:
             raise StorageUnavailable(
-                "the leader lock (fence record) can't be read from storage, so this node may no longer be the "
-                f"leader: {self.trouble}"
+                "the leader lock can't be read from storage, so this node may no longer be the leader: "
+                f"{self.trouble}. Try again when storage is available"
             )
         if self.term() is None:
             raise self._node.why_not()
@@ -243,9 +243,9 @@ class ElectionDriver:
         claims, self._claims = self._claims, fence.claimant == self._node.name
         if self._claims and not claims:
             _log.warning(
-                "the cluster has no quorum and no leader; this node takes over as the leader unless another leader "
-                "responds within the time in the waits field. Start the nodes that are down, or restore the network "
-                "between the nodes",
+                "the cluster has no quorum and no leader: too few nodes are reachable for an election. This node "
+                "will make itself the leader after a delay (the waits field), unless a leader responds first. Start "
+                "the nodes that are down, or restore the network between the nodes",
                 waits=self._countdown(trio.current_time()),
             )
 

@@ -376,7 +376,9 @@ class Replica:
         if term is None:
             raise self._node.why_not()
         if fact := next(filter(is_fact, keys), None):
-            raise InvalidRequest(f"'{fact}' belongs to a member, not to the leader")
+            raise InvalidRequest(
+                f"internal error: the leader tried to write the per-node key '{fact}'; report this as a bug"
+            )
         return term
 
     def _write(self, key: str, value: bytes | None, stamp: Stamp) -> None:

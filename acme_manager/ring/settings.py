@@ -190,7 +190,11 @@ def own_address(names: Sequence[str] = (), like: str = "") -> str:
     ]
     if not usable:
         where = f"on interface {' or '.join(names)}" if names else "on this host"
-        raise wrong_flag("-ring.instance-addr", f"there is no usable address {where}; set one with this flag")
+        raise wrong_flag(
+            "-ring.instance-addr",
+            f"there is no usable address {where}; set one with this flag: an IP address at which the other nodes can "
+            "reach this node",
+        )
     return str(min(usable, key=lambda ip: (ip.is_loopback, ip.is_link_local, ip.version)))
 
 

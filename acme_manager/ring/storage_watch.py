@@ -183,7 +183,8 @@ class StorageWatch:
         await self._look()
         if self.trouble is None:
             raise Conflict(
-                f"nothing to accept: the storage of this node, {self._records.place}, is already the cluster's storage"
+                f"no change is needed: the storage of this node, {self._records.place}, is already the cluster's "
+                "storage"
             )
         while self._leads():  # noqa: ASYNC110 no longer than until the fence record is read again
             await trio.sleep(0.1)
@@ -200,7 +201,7 @@ class StorageWatch:
             raise cut_off  # there may be a leader that this node does not know
         mark = self.mark
         _log.warning(
-            "an administrator made this node's storage the cluster's storage; no action is needed",
+            "an administrator switched the cluster to the storage that is configured on this node; no action is needed",
             storage=self._records.place,
             instead_of=mark.place if mark else "",
         )

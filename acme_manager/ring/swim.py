@@ -150,7 +150,8 @@ class Swim:
         if not self._said.get(key):
             self._said.put(key, True)
             _log.warning(
-                "ignoring a gossip announcement about a node. If this recurs, fix the cause shown in the reason field",
+                "ignoring a gossip announcement about a node, so the status shown for that node may be out of date. "
+                "If this recurs, fix the cause shown in the reason field",
                 member=refused.name,
                 reason=refused.reason,
             )

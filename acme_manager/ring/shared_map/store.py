@@ -97,7 +97,10 @@ class ReplicatedMap:
     def next_stamp(self, term: int) -> Stamp:
         """Return the stamp of a leader's next write. Raises NotLeader if a later leader has already written."""
         if term < self.highest.term:
-            raise NotLeader(f"term {term} is over: there are writes of term {self.highest.term}")
+            raise NotLeader(
+                "this node is no longer the leader: a newer leader has taken over (election term "
+                f"{self.highest.term}, was {term}). Try again in a few seconds"
+            )
         return Stamp(term, self.highest.sequence + 1)
 
     def next_fact_stamp(self, key: str, starts: int) -> Stamp:

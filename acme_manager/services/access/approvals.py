@@ -178,9 +178,8 @@ class Approvals:
                 return await self._decide(request, _deciding_teams(request, participant), Status.WITHDRAWN, participant)
             if not participant.may_cancel(request):
                 raise Denied(
-                    f"only '{request.owner}' can withdraw its pending request for {request.name}, and needs the scope "
-                    "'create' or 'update' to do so. If your team must approve this domain name, deny the request "
-                    "instead"
+                    f"only '{request.owner}' can withdraw its pending request for {request.name} (required scope: "
+                    "'create' or 'update'). If you are an approver, you can deny the request instead"
                 )
             await self._store.remove(request)
             self.changed.ring()
@@ -238,8 +237,8 @@ class Approvals:
                 teams = [decision.team for decision in request.decisions if decision.status is Status.DENIED]
                 raise NameNotAllowed(
                     f"the approval request of '{owner}' for {name} was denied by "
-                    f"{listed(request.decided_by(Status.DENIED))}. Ask {self._describe(teams)} to approve the request "
-                    "on the Approvals page",
+                    f"{listed(request.decided_by(Status.DENIED))}. Ask {self._describe(teams)} to reconsider: a "
+                    "denied request can still be approved on the Approvals page",
                     name,
                 )
 
@@ -250,8 +249,9 @@ class Approvals:
         if open_requests + len(new_names) > MAX_OPEN_REQUESTS_PER_OWNER:
             raise NameNotAllowed(
                 f"no approval request was sent for {listed(new_names)}: '{owner}' may have at most "
-                f"{MAX_OPEN_REQUESTS_PER_OWNER} pending or denied requests, and has {open_requests}. Withdraw pending "
-                "requests on the Approvals page, or ask for fewer names",
+                f"{MAX_OPEN_REQUESTS_PER_OWNER} pending or denied requests, and has {open_requests}. Withdraw "
+                "pending requests on the Approvals page, ask the approvers to reconsider denied requests, or ask "
+                "for fewer names",
                 new_names[0],
             )
 
@@ -323,7 +323,7 @@ def _deciding_teams(request: ApprovalRequest, participant: Participant) -> Seque
     if not teams:
         raise Denied(
             f"you may not approve or deny the request for {request.name}. Ask a member of {listed(request.teams)} or "
-            "an administrator, or use a token of that team with the scope 'update'"
+            "an administrator, or use an approving team's token that has the scope 'update'"
         )
     return teams
 

@@ -230,8 +230,8 @@ class HostTokens:
                     with suppress(TokenNotFound, StaleVersion):  # somebody changes or revokes it right now
                         await self.tokens.follow(token.id, found)
                         _log.info(
-                            "host token from an earlier release is now bound to its certificates instead of their "
-                            "names. No action is needed",
+                            "a host token from an earlier release now grants access to the listed certificates, "
+                            "instead of to any certificate with the same domain name",
                             id=token.id,
                             certificates=found,
                         )

@@ -147,7 +147,7 @@ class Sessions:
         if owner not in granted:
             raise LoginDenied(
                 f"none of your SSO groups may act for the owner '{owner}': ask an administrator to add one of your "
-                "groups to that team"
+                f"groups to the team '{owner}'"
             )
         return msgspec.structs.replace(session, owner=owner, scope=granted[owner].scope)
 
@@ -426,8 +426,9 @@ class EndedSessions:
                 self._file.unlink(missing_ok=True)
         except OSError as error:
             _log.warning(
-                "logouts could not be saved to disk; if all nodes restart before storage is available, the "
-                "logged-out web UI sessions become valid again. Check the free space and permissions of the directory",
+                "logouts could not be saved to the local disk, where they are kept until they are written to "
+                "storage. If all nodes restart before then, the logged-out web UI sessions become valid again. "
+                "Check the free space and permissions of the directory",
                 path=str(self._file),
                 error=str(error),
             )
@@ -440,8 +441,8 @@ class EndedSessions:
             pass
         except OSError as error:
             _log.error(
-                "the file with unsaved logouts can't be read; the logged-out web UI sessions may be valid again "
-                "until they expire. Check the file's permissions, then restart this node",
+                "can't read the local file of logouts that are not yet in storage; the logged-out web UI sessions "
+                "may be valid again until they expire. Check the file's permissions, then restart this node",
                 path=str(self._file),
                 error=str(error),
             )
@@ -466,8 +467,9 @@ def _read_text(text: bytes, where: str) -> Mapping[str, int]:
         found = msgspec.json.decode(text, type=dict[str, int])
     except ValueError as error:  # written by a node of another version, or damaged
         _log.warning(
-            "a list of logouts is damaged and was skipped, so web UI sessions that were logged out may be valid "
-            "again until they expire. To be sure that a user has no access, rotate that user's token or API key",
+            "a stored list of logouts is damaged and was skipped, so web UI sessions that were logged out may be "
+            "valid again until they expire. To end the sessions that were opened with a token or API key, rotate "
+            "that token or key",
             where=where,
             error=str(error),
         )

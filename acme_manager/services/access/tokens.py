@@ -614,7 +614,7 @@ class TokenExpiry:
         )
         self._reserved = Gauge(
             "acme_manager_tokens_reserved",
-            "Number of API tokens whose owner name is reserved for the server's own certificates. If above 0, "
+            f"Number of API tokens with the owner '{OWNER}', which is reserved for the server itself. If above 0, "
             "replace these tokens with tokens of another owner",
             registry=registry,
         )
@@ -665,8 +665,9 @@ class TokenExpiry:
             await self._tokens.settle()
         except AcmeManagerError as error:
             _log.error(
-                "a token change whose new secret never reached the caller could not be rolled back in storage; the "
-                "rollback will be retried. Check that storage is reachable and unsealed",
+                "a token was created or changed, but the caller never received the new secret. The change could not "
+                "be rolled back in storage; the rollback will be retried. Check that storage is reachable and "
+                "unsealed",
                 error=error,
             )
             return error

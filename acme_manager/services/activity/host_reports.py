@@ -364,8 +364,8 @@ class Reports:
         if found is None:
             raise InvalidRequest(f"{why}: on the Hosts page, remove hosts that no longer exist", "host")
         _log.warning(
-            "limit for host reports reached, removed an offline host from the list. On the Hosts page, remove hosts "
-            "that no longer exist",
+            "the limit on the number of hosts or on the total size of their status reports was reached, so an "
+            "offline host was removed from the list. On the Hosts page, remove hosts that no longer exist",
             host=found.report.host,
             owner=found.owner,
         )
@@ -412,8 +412,8 @@ def _check_size(new: HostReport) -> None:
         raise InvalidRequest(told, "host")
     if (size := len(encode_report(new))) > _LONGEST:
         raise InvalidRequest(
-            f"the report has {size} bytes; at most {_LONGEST} are allowed per host: configure fewer certificates in "
-            "this host's agent",
+            f"the agent's status report has {size} bytes; at most {_LONGEST} are allowed per host: configure fewer "
+            "certificates in this host's agent",
             "certificates",
         )
 

@@ -79,7 +79,7 @@ def test_a_leader_stamps_above_all_that_it_has_seen() -> None:
 def test_a_leader_whose_term_is_over_can_not_stamp() -> None:
     copy = ReplicatedMap()
     write(copy, "certificate/a", b"", term=3)
-    with pytest.raises(NotLeader, match="term 2 is over: there are writes of term 3"):
+    with pytest.raises(NotLeader, match=r"no longer the leader: .*election term 3, was 2"):
         copy.next_stamp(2)
 
 

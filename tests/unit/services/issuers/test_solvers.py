@@ -124,7 +124,7 @@ async def test_what_s3_says_is_told_without_the_secret(tmp_path: Path) -> None:
         with pytest.raises(ChallengeFailed) as caught:
             async with store.presented(await store.plan([challenge()])):
                 pytest.fail("it began")
-    assert str(caught.value).endswith("PUT failed with status 403 AccessDenied: No.")
+    assert "PUT failed with status 403 AccessDenied: No. (check the S3 endpoint" in str(caught.value)
     assert sent[0].startswith(b"PUT /answers/.well-known/acme-challenge/token HTTP/1.1\r\n")
     assert b"x-amz-acl: public-read" in sent[0]
     assert b"the-secret" not in b"".join(sent)
