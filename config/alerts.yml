@@ -123,7 +123,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.host }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, load a new CRL on the server with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, sign a new CRL with the root key (`openssl ca -gencrl`), copy the file to the server, and import it with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       # From the agents' own metrics, so this rule also fires when all servers are down.
@@ -136,7 +136,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.instance }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, load a new CRL on the server with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, sign a new CRL with the root key (`openssl ca -gencrl`), copy the file to the server, and import it with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       - alert: PrivateKeyDisclosed
@@ -147,7 +147,7 @@ groups:
           severity: warning
         annotations:
           summary: "The private key of {{ $labels.domain }} was exposed"
-          description: "The key was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate, which generates a new key. Then, on the certificate's page, revoke the earlier versions (certificates with the old key) that are still valid."
+          description: "The key was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate: the server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then, on the certificate's page, revoke the earlier versions (certificates with the old key) that are still valid."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-private-key-may-be-compromised'
 
       # Detected from the CRLs of CAs that don't support ACME Renewal Information (ARI).
@@ -221,7 +221,7 @@ groups:
           severity: critical
         annotations:
           summary: "Only {{ $value }} ACME Manager nodes are up, which is not a majority"
-          description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`. Only if those nodes are permanently lost and no remaining node becomes the leader, start one node once with `-ring.force-new-cluster`. Never do this while the missing nodes still run: two leaders would place orders."
+          description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`. If those nodes are permanently lost and no leader is elected, restart one surviving node with `-ring.force-new-cluster`. Omit the flag on later starts. Never use the flag while the missing nodes still run: two leaders would place orders."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#quorum-lost-a-majority-of-the-nodes-is-unreachable'
 
       - alert: QuorumAtRisk
@@ -245,7 +245,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use its storage"
-          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. With embedded storage, stop the node, run `acme-manager-server storage reset`, and start it again. To switch the whole cluster to this node's storage instead, see \"Backups\" in the manual: data that is missing from that storage is lost."
+          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If the node's embedded storage belongs to another cluster, stop the node, run `acme-manager-server storage reset`, and start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. To switch the whole cluster to this node's storage instead, see \"Backups\" in the manual: data that is missing from that storage is lost."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-node-cant-use-the-clusters-storage'
 
       - alert: StorageWentBack
@@ -394,7 +394,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} logs errors or repeated warnings"
-          description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. Read the details with `journalctl -u acme-manager -p warning` on that node, and fix the cause. Then run `systemctl reload acme-manager` to repeat the node's checks."
+          description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. The node has logged an error or a repeated warning. Read the details with `journalctl -u acme-manager -p warning` on that node, and fix the cause. Then run `systemctl reload acme-manager` to clear this alert."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-node-logs-errors-or-repeated-warnings'
 
       - alert: IssuerUnhealthy
@@ -439,7 +439,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} sends certificates that clients reject"
-          description: "Clients can't verify at least one certificate that was issued in the last day. The server's log shows what is wrong with the chain. Ask the CA to send a complete chain, then renew the affected certificates. If only the root is missing, add it to the issuer's `ca_bundle`."
+          description: "Clients can't verify at least one certificate that was issued in the last day. The server's log shows what is wrong with the chain. Ask the CA to send a complete chain, then renew the affected certificates. If the chain is complete and this server only lacks the root certificate, add the root to the issuer's `ca_bundle`. Clients must trust that root too."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/troubles.md{{ end }}#a-ca-sends-a-certificate-chain-that-clients-reject'
 
       # Short waits are normal. After this long, there is more to renew than the CA allows.

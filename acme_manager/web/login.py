@@ -123,12 +123,7 @@ async def enter(session: Session, target: str) -> Response:
     """Give the browser its session, and send it to a page."""
     request = current_request()
     logins().outcomes.labels("ok").inc()
-    _log.info(
-        "logged in (proof is the login method, ends is when the session expires)",
-        name=session.name,
-        proof=session.proof.value,
-        ends=session.ends.isoformat(),
-    )
+    _log.info("logged in", name=session.name, proof=session.proof.value, ends=session.ends.isoformat())
     response = go_to(target or "./")
     left = (session.ends - services().clock.now()).total_seconds()
     set_cookie(response, COOKIE, await services().sessions.seal(session), max(1, int(left)))

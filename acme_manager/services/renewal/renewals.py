@@ -87,7 +87,7 @@ class RenewalMetrics:
             causes = {f"failed_{name}": count for name, count in sorted(self._causes.items())}
             facts = {"renewed": self._renewed, "failed": self._causes.total(), **causes}
             _log.info(
-                "renewal summary (deferred: waiting for a CA rate limit)",
+                "renewal summary",
                 certificates=certificates,
                 due=due,
                 deferred=deferred,

@@ -55,7 +55,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     assert await crl_alerts(api, "alice") == [alert]
     assert await crl_alerts(api, "bob") == []
     admin = await administrator(api)
-    assert "the CRL of test on gate expires" in (await admin.get("")).text
+    assert "the CRL of test on gate will expire" in (await admin.get("")).text
     assert "CRL expires soon" in (await admin.get("hosts")).text
     metrics = await (await api.client.get("/metrics")).get_data(as_text=True)
     labels = '{owner="alice",host="gate",issuer="test"}'

@@ -210,10 +210,7 @@ async def test_failures_back_off_and_what_a_person_must_cure_is_said_once(autoju
         assert kept(renewing).renewal_count == 1  # the cause is gone, and so is what was known of it
         assert renewing.world.state.renewals.get(ID.key) is None
         assert renewing.counted("acme_manager_renewal_failures_total", issuer="test", cause="caa") == state.failures + 1
-        assert any(
-            one["event"] == "renewal summary (deferred: waiting for a CA rate limit)" and one.get("failed_caa")
-            for one in logs
-        )
+        assert any(one["event"] == "renewal summary" and one.get("failed_caa") for one in logs)
         nursery.cancel_scope.cancel()
 
 
