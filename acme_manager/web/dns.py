@@ -92,7 +92,7 @@ async def _page(viewer: Viewer) -> Response:
         found=data,
         troubles=troubles[:_TROUBLES],
         ready=ready,
-        all=len(providers),
+        all=sum(1 for one in infos if one.tier is not Tier.OWN and not one.same_as),
         tried=[one["name"] for one in tried],
         writer=lambda case: split_method(effective_challenge(case.about, known.issuers)[0])[1],
         credentials_for=credentials_for,

@@ -494,7 +494,10 @@ class QuickChanges:
             raise InvalidRequest(f"invalid 'to' parameter: '{OWNER}' {RESERVED}", "to")
         if params.to not in known:
             near = did_you_mean(params.to, known)
-            raise InvalidRequest(f"'to' must be an owner that has a token, a certificate or a group{near}", "to")
+            raise InvalidRequest(
+                f"'to' must name an existing owner: no certificate, token, team or SSO group has this owner{near}",
+                "to",
+            )
         found = await self.operations.selected(params)
         wanted = [one for one in found if one.owner != params.to]
         authorization = self.certificates.authorization
