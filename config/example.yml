@@ -64,7 +64,7 @@ common:
 
   # Receivers of alert notifications (docs/notifications.md). `to` is the receiver's address. Write `to` and
   # `signing_secret` directly, or as a reference to a secret: env:NAME, file:/PATH or vault:PATH#FIELD.
-  # Default: no receivers, so no alert notifications are sent.
+  # By default there are no receivers, so no notifications are sent.
   notifications:
     - name: operations
       to: vault:notifications#operations

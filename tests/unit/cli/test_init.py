@@ -232,7 +232,7 @@ def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monk
     monkeypatch.setattr(init, "has_tls", lambda _host: False)
     code, said = run("-tls", "-check=false")
     assert code == 0, said
-    assert "The Overview page lists the clients that used it" in said
+    assert "The Overview page in the web UI lists the clients that used plain HTTP" in said
     first = content()["tls"]
     assert first["allow_plain_http"] is True
     assert run("-names=a.example.com,b.example.com", "-check=false")[0] == 0
