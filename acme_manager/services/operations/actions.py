@@ -525,9 +525,9 @@ class QuickChanges:
         """Raise InvalidRequest if somebody would order another one for the old owner, whose token they have."""
         if certificate.acme_account:
             raise InvalidRequest(
-                "an ACME client renews this certificate, so it can't be transferred. Instead, register a new"
-                f" account in that client with EAB credentials of '{to}' (/ui/manual?page=acme-server), let the"
-                " client order a new certificate, then delete this certificate"
+                "an ACME client renews this certificate, so it can't be transferred. Register that client again with "
+                f"EAB credentials of '{to}' (/ui/manual?page=acme-server), order a new certificate, then delete "
+                "this one"
             )
         for host, installed in self.reports.of(certificate.id):
             if not self.reports.is_silent(host, (installed,)):

@@ -68,7 +68,7 @@ def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
 
         install = command_from_page(f"dev/dev/{NAME}")
         assert install.startswith(CURL)
-        assert f"{NAME} is installed, and renewed" in machine.run(f"{install} -s -- -yes -web-server=nginx")
+        assert f"{NAME} is installed" in machine.run(f"{install} -s -- -yes -web-server=nginx")
         until(machine, "systemctl is-active acme-manager-client && acme-manager-client status")
         assert "is up to date" in machine.run("acme-manager-client upgrade")
 

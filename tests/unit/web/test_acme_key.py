@@ -130,7 +130,7 @@ async def test_of_very_many_clients_the_latest_are_shown_and_storage_is_not_aske
         admin = await administrator(api)
         listed = (await admin.submit((await admin.get("tokens")).form("acme-key"))).id("users")
         assert len(listed.all("a")) == 1
-        assert "and 2 more" in listed.text
+        assert "Not shown: 2 more clients" in listed.text
 
 
 async def test_pages_call_the_certificates_of_clients_by_their_domain() -> None:
