@@ -1,4 +1,4 @@
-# Example configuration of the ACME Manager agent (acme-manager-client). Reference: docs/agent-configuration.md
+# Example configuration of the ACME Manager agent (acme-manager-client). Reference: docs/reference/agent-configuration.md
 # Commented-out settings show their default value, or an example if they have no default.
 
 common:
@@ -43,7 +43,7 @@ common:
   # delay_before_delete: 7d            # how long to keep a certificate that was removed from this file
 
   # Names of private CA issuers whose root certificates and CRLs the agent installs, so that services on this host can
-  # verify TLS client certificates (docs/client-certificates.md).
+  # verify TLS client certificates (docs/certificates/client-certificates.md).
   # trust: [private-client]
 
   # Requests to the server: timeout and retries. Times are in seconds.
@@ -87,7 +87,7 @@ certificate:
   #   issuer: internal
   #   http_challenge: builtin
 
-# destinations:                      # appliances and services that can't run an agent; see docs/destinations.md
+# destinations:                      # appliances and services that can't run an agent; see docs/deployment/destinations.md
 #   - name: nas
 #     program: ssh
 #     env:

@@ -34,7 +34,7 @@ common:
 
   # Renewals start only during renewal_windows, and never during renewal_freezes. Each entry gives days, hours or both,
   # in the time zone renewal_timezone. A certificate that is about to expire is renewed at any time.
-  # docs/configuration.md explains the syntax.
+  # docs/reference/server-configuration.md explains the syntax.
   # renewal_windows: ["mon-fri 08:00-16:00"]
   # renewal_freezes: ["12-20..01-06", "fri 12:00-24:00"]
   # renewal_timezone: UTC
@@ -45,14 +45,14 @@ common:
   # Record every download of a private key from the API in the audit log. Default: false.
   # audit_key_reads: false
 
-  # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/dane.md). Default: true.
+  # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
   # tlsa_check: true
 
-  # Base URL at which clients download the CRLs of the private CA (docs/client-certificates.md), such as
+  # Base URL at which clients download the CRLs of the private CA (docs/certificates/client-certificates.md), such as
   # http://acme.example.com:8989. Default: ui.external_url.
   # crl_base_url: ""
 
-  # Enable the challenge types dns-account-01 and dns-persist-01 (docs/dns.md). Both are drafts, and may change.
+  # Enable the challenge types dns-account-01 and dns-persist-01 (docs/certificates/dns-01.md). Both are drafts, and may change.
   # experimental: false
 
   # Keys that encrypt the traffic between nodes, in base64 (openssl rand -base64 32), the same on every node. The first
@@ -62,7 +62,7 @@ common:
   # Addresses of all cluster nodes, including this node. The flag -ring.join-members takes precedence.
   # ring_members: ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
-  # Receivers of alert notifications (docs/notifications.md). `to` is the receiver's address. Write `to` and
+  # Receivers of alert notifications (docs/operations/notifications.md). `to` is the receiver's address. Write `to` and
   # `signing_secret` directly, or as a reference to a secret: env:NAME, file:/PATH or vault:PATH#FIELD.
   # By default there are no receivers, so no notifications are sent.
   notifications:
@@ -92,7 +92,7 @@ common:
   # rate_limit_window: 1h
   # rate_limit_max_requests: 1
 
-  # Plugins (DNS providers and pre-issuance hooks) that the server may run: docs/plugin-protocol.md. Default: none.
+  # Plugins (DNS providers and pre-issuance hooks) that the server may run: docs/reference/plugin-protocol.md. Default: none.
   # plugins:
   #   - name: my-plugin              # must be unique
   #     path: /usr/bin/my-plugin     # absolute path
@@ -121,7 +121,7 @@ issuer:
     # set dns_challenge to a DNS provider instead. If neither is set, each request must specify a challenge.
     dns_challenge: rfc2136
     # http_challenge: ""
-    # http_challenge_config: ""      # for webroot, memcached and s3, like {roots: [/var/www/html]}; docs/http-01.md
+    # http_challenge_config: ""      # for webroot, memcached and s3, like {roots: [/var/www/html]}; docs/certificates/http-01.md
 
     # Maximum number of requests per second that the server sends to the CA. Default: as many as the CA accepts.
     # overall_request_limit: 18
@@ -168,7 +168,7 @@ issuer:
     # File with CA certificates to trust for this issuer, in addition to the system trust store. Default: none.
     # ca_bundle: /etc/acme-manager/internal-ca.pem
 
-  # A private CA: a role of the Vault or OpenBao PKI engine (docs/client-certificates.md). `engine` is the mount path.
+  # A private CA: a role of the Vault or OpenBao PKI engine (docs/certificates/client-certificates.md). `engine` is the mount path.
   # private-client:
   #   type: vault-pki
   #   role: clients
@@ -201,7 +201,7 @@ issuer:
 #   slow.example:
 #     wait: 300                              # seconds to wait instead of checking
 
-# The web UI and single sign-on (SSO): docs/login.md.
+# The web UI and single sign-on (SSO): docs/access/single-sign-on.md.
 # ui:
 #   public_read: false                       # true shows the list of certificates without login (no private keys)
 #   session_duration: 12h                    # a session expires earlier if its token does
@@ -226,7 +226,7 @@ issuer:
 #     label: Example SSO                     # provider name on the login page. Default: OpenID Connect
 
 # ACME server: lets ACME clients such as certbot get certificates from this server, with External Account Binding (EAB)
-# credentials. See docs/acme-server.md. Default: off.
+# credentials. See docs/deployment/acme-server.md. Default: off.
 # acme_server:
 #   url: "https://acme.example.com:8443"     # URL at which ACME clients reach this server
 #   listen_address: ":8443"                  # Default: the port in url, on all interfaces
@@ -235,7 +235,7 @@ issuer:
 #   approval: false                          # true lets clients without EAB credentials request approval
 #   longest_wait: 20                         # maximum seconds that a request waits for its certificate
 
-# TLS settings for the API (docs/tls.md). Use the same settings on every node.
+# TLS settings for the API (docs/installation/https.md). Use the same settings on every node.
 # The -server.tls-* flags override the settings in this tls section. Without either, the server uses plain HTTP.
 # tls:
 #   secret: "y0mFr5yZ8yyZJgkCqvrvB7VcbFQUqS3mKdTqMWEEYBo="    # openssl rand -base64 32: the server's TLS key is derived from it
@@ -274,7 +274,7 @@ storage:
     # retry_wait_min: 1
     # retry_wait_max: 10
 
-  # Embedded storage, as an alternative to an external Vault: docs/storage.md
+  # Embedded storage, as an alternative to an external Vault: docs/installation/embedded-storage.md
   # embedded:
   #   path: /var/lib/acme-manager/storage             # data directory, on a local disk
   #   secret_file: /etc/acme-manager/storage.secret   # the same on all nodes: openssl rand -base64 32

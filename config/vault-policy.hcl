@@ -45,7 +45,7 @@ path "secret/destroy/tokens/*" {
   capabilities = ["update"]
 }
 
-# Read secrets of DNS providers, if dns_credentials in the configuration refers to such paths (docs/dns.md).
+# Read secrets of DNS providers, if dns_credentials in the configuration refers to such paths (docs/certificates/dns-01.md).
 # path "secret/data/dns/*" {
 #   capabilities = ["read"]
 # }

@@ -209,7 +209,7 @@ def _escaped(text: str) -> str:
 
 
 SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
-    "docs/configuration.md": {
+    "docs/reference/server-configuration.md": {
         "`common`": Common,
         "`common.api_keys[]`": ApiKey,
         "`common.plugins[]`": Plugin,
@@ -225,9 +225,9 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.vault`": VaultConfig,
         "`storage.embedded`": EmbeddedConfig,
     },
-    "docs/notifications.md": {"Messages about problems": Receiver},
-    "docs/http-01.md": {"s3": S3Config},
-    "docs/agent-configuration.md": {
+    "docs/operations/notifications.md": {"Messages about problems": Receiver},
+    "docs/certificates/http-01.md": {"s3": S3Config},
+    "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,
         "`certificate[]`": WantedCertificate,
         "`destinations[]`": Destination,
@@ -237,21 +237,21 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
 
 TABLES: Mapping[str, Mapping[str, Table]] = {
     **{page: {heading: _keys(one) for heading, one in parts.items()} for page, parts in SECTIONS.items()},
-    "docs/command-line.md": {
+    "docs/reference/command-line.md": {
         "acme-manager-server": _flags(Flags),
         "acme-manager-client": _flags(ClientFlags),
     },
-    "docs/dns-providers.md": {
+    "docs/reference/dns-providers.md": {
         "Providers of our own": _own_providers,
         "Well-known providers": _known_providers,
         "All others": _other_providers,
     },
-    "docs/devices.md": {
+    "docs/deployment/devices.md": {
         "With a program of an agent nearby": _programs,
         "With a script of acme.sh": _scripts,
     },
-    "docs/api-rules.md": {"Types of errors": _errors},
-    "docs/audit-events.md": {"Events of the audit log": _events},
+    "docs/reference/api-errors.md": {"Types of errors": _errors},
+    "docs/reference/audit-events.md": {"Events of the audit log": _events},
     **architecture.TABLES,
 }
 """By page, and by the heading above the table."""

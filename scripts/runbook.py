@@ -19,7 +19,7 @@ from acme_manager.domain.runbook import Entry, runbook, sections
 from scripts.manual import ROOT
 
 _COMMENT_COLUMNS = 120
-_INSTALLED_PAGE = "file:///usr/share/acme-manager-server/docs/troubles.md"
+_INSTALLED_PAGE = "file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md"
 _PAGE_URL = (
     '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles'
     "{{ else }}" + _INSTALLED_PAGE + "{{ end }}"
@@ -86,7 +86,7 @@ def _rule_yaml(rule: AlertRule) -> str:
 
 
 def troubleshooting_page() -> str:
-    """Return the text of docs/troubles.md."""
+    """Return the text of docs/operations/alert-runbooks.md."""
     rules = [rule for group in rule_groups() for rule in group.rules]
     paragraphs = [_introduction("troubles.md")]
     for section in sections():
@@ -114,7 +114,7 @@ def _entry_paragraphs(key: str, entry: Entry, alerts: Sequence[str]) -> Iterator
 
 
 def acme_clients_page() -> str:
-    """Return the text of docs/acme-clients.md."""
+    """Return the text of docs/deployment/acme-clients.md."""
     paragraphs = [_introduction("acme-clients.md")]
     for guide in acme_clients():
         paragraphs += _guide_paragraphs(guide)
@@ -134,8 +134,8 @@ def _guide_paragraphs(guide: ClientGuide) -> Iterator[str]:
 
 GENERATED: Mapping[str, Callable[[], str]] = {
     "config/alerts.yml": alert_rules,
-    "docs/acme-clients.md": acme_clients_page,
-    "docs/troubles.md": troubleshooting_page,
+    "docs/deployment/acme-clients.md": acme_clients_page,
+    "docs/operations/alert-runbooks.md": troubleshooting_page,
 }
 """The function that returns each file's text, by the file's path."""
 

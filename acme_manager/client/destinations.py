@@ -1,6 +1,6 @@
 """Certificates on things without an agent: programs bring them there, and the agent looks whether they are served.
 
-They get them one after the other, until each of them serves its own. docs/destinations.md has the programs' protocol.
+They get them one after the other, until each of them serves its own. docs/deployment/destinations.md has the programs' protocol.
 """
 
 from __future__ import annotations

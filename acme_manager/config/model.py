@@ -173,7 +173,7 @@ class Common:
     rootpath_account: Folder = None
     rootpath_certificate: Folder = None
     plugins: tuple[Plugin, ...] = ()
-    notifications: tuple[Receiver, ...] = ()  # who is told about problems (docs/notifications.md)
+    notifications: tuple[Receiver, ...] = ()  # who is told about problems (docs/operations/notifications.md)
     http_client_retry_max: Count = 5
     http_client_retry_wait_min: Wait = 1.0
     http_client_retry_wait_max: Wait = 10.0
@@ -205,7 +205,7 @@ class IssuerConfig:
     """`issuer.<name>`: a CA, and our account there."""
 
     name: str
-    # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/client-certificates.md).
+    # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/certificates/client-certificates.md).
     type: Annotated[str, readers.one_of(ISSUER_TYPES)] = ACME
     engine: StorePath = "pki"  # vault-pki: where that engine is mounted
     role: Bare = ""  # vault-pki: the role that signs
@@ -221,7 +221,7 @@ class IssuerConfig:
     hmac: Annotated[str, readers.base64url] = attrs.field(default="", repr=False)
     dns_challenge: str = ""
     http_challenge: str = attrs.field(default="", converter=stored_name)
-    http_challenge_config: HttpStoreConfig | None = None  # docs/http-01.md; None if nothing needs to be configured
+    http_challenge_config: HttpStoreConfig | None = None  # docs/certificates/http-01.md; None if nothing needs to be configured
     overall_request_limit: Count = 0  # most requests per second to this CA; 0: as many as it takes
     certificate_timeout: Timeout = 30.0  # how long to wait for the certificate once the order is finalized
     unregister: bool = False

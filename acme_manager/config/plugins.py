@@ -30,7 +30,7 @@ class Plugin:
     name: Filled
     path: Annotated[Path, readers.absolute]
     checksum: Checksum = ""  # SHA-256 in hex; may be empty only with -allow-unverified-plugins
-    # dns: a provider for dns_challenge; hook: run before every order (docs/plugin-protocol.md).
+    # dns: a provider for dns_challenge; hook: run before every order (docs/reference/plugin-protocol.md).
     type: Annotated[str, _type] = DNS
     timeout: Annotated[float, readers.seconds(1, 3600)] = 30.0
     env: Mapping[str, str] = attrs.field(factory=dict, repr=False)

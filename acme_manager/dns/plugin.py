@@ -1,6 +1,6 @@
 """The DnsProvider port for an external program, the messages to and from it, and what each says about itself.
 
-The messages are those of version 1 in docs/plugin-protocol.md. The arguments alone are enough for a plugin. They start
+The messages are those of version 1 in docs/reference/plugin-protocol.md. The arguments alone are enough for a plugin. They start
 with those of lego's `exec` programs, so that such a program works as a plugin without changes. Standard input has the
 same data as JSON.
 """

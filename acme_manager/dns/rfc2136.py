@@ -69,7 +69,7 @@ _COMMENT = re.compile(r"(?<![^\s;{}])(?://|#)[^\n]*|/\*.*?\*/", re.DOTALL)  # ba
 
 @attrs.frozen(kw_only=True)
 class Rfc2136Settings:
-    """The values of the `RFC2136_*` or `DNSUPDATE_*` variables, which docs/dns-providers.md lists."""
+    """The values of the `RFC2136_*` or `DNSUPDATE_*` variables, which docs/reference/dns-providers.md lists."""
 
     host: str
     port: int

@@ -51,7 +51,7 @@ _ROUND = "cleanup"  # when the latest run started, on whichever node, in Unix mi
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Cleanup:
-    """See docs/clean-up.md."""
+    """See docs/operations/data-retention.md."""
 
     base: Base
     survey: StorageSurvey

@@ -23,7 +23,7 @@ ADDRESSES = {
     "Slack": "https://hooks.slack.com/services/T00000000/B00000000/XXXXXXXXXXXXXXXXXXXXXXXX",
     "PagerDuty": "pagerduty://INTEGRATION_KEY@API_KEY",
 }
-"""Those that docs/notifications.md has, too."""
+"""Those that docs/operations/notifications.md has, too."""
 _LINES, _WHERE = "  notifications:\n    - name: operations\n      to: {}\n", "config.yml, below common:"
 
 

@@ -47,7 +47,7 @@ _CAS = {
 # To init's questions: the contact. For all others, what it suggests.
 ANSWERS = ("me@example.test", "", "", "", "", "")
 _MOST_TYPED = 6  # commands from an empty host to a padlock
-_PAGE = "docs/first-certificate.md"
+_PAGE = "docs/getting-started/lets-encrypt-nginx.md"
 _VISIT = (
     "curl -fsk https://127.0.0.1:{ca}/roots/0 >/srv/ca-root && curl -fsS --cacert /srv/ca-root https://www.example.com/"
 )

@@ -98,7 +98,7 @@ def check_programs(system: System, pages: str) -> None:
 
 def _allow_our_names(system: System) -> None:
     """Set up the hook in the manual."""
-    (hook,) = (block.text for block in blocks("docs/plugin-protocol.md") if block.heading == "Hooks" and block.run)
+    (hook,) = (block.text for block in blocks("docs/reference/plugin-protocol.md") if block.heading == "Hooks" and block.run)
     path = "/usr/local/bin/allowed"
     (system.root / path[1:]).write_text(hook)
     (system.root / path[1:]).chmod(0o755)
@@ -110,7 +110,7 @@ def _allow_our_names(system: System) -> None:
 def _deliver(system: System) -> None:
     """Add the destination in the manual to the agent's certificate. The service delivers it, and then a person does."""
     system.run(_NAS)
-    manual = next(block.text for block in blocks("docs/destinations.md") if block.language == "yaml")
+    manual = next(block.text for block in blocks("docs/deployment/destinations.md") if block.language == "yaml")
     path = system.root / "etc/acme-manager/client-config.yml"
     config = yaml.safe_load(path.read_text())
     config["destinations"] = yaml.safe_load(manual)["destinations"]

@@ -1,4 +1,4 @@
-"""Loses nodes that were set up from the packages in dist/, one and then all, and follows docs/backup.md literally."""
+"""Loses nodes that were set up from the packages in dist/, one and then all, and follows docs/operations/backup.md literally."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from scripts.manual import blocks
 from scripts.packages import images
 from scripts.packages.system import Failed, System, booted
 
-_PAGE = "docs/backup.md"
+_PAGE = "docs/operations/backup.md"
 _INCLUDED = "python3,systemd,dbus,ca-certificates,openssl,pebble,curl,age"
 _PACKAGES = ("server_*_{0}", "openbao_*_{0}", "client-packages_*_all")
 _CA = "10.0.0.100"
@@ -95,7 +95,7 @@ class Network:
 
     def seen_from_outside(self, *nodes: Host) -> str:
         """Return what the manual's line for cron prints on another host in the network."""
-        (line,) = (one.text for one in blocks("docs/notifications.md") if one.language == "cron")
+        (line,) = (one.text for one in blocks("docs/operations/notifications.md") if one.language == "cron")
         command = line.split(maxsplit=5)[5].replace("10.0.0.1 10.0.0.2", " ".join(one.address for one in nodes))
         inside = ["nsenter", f"--target={self.switch}", "--net", "chroot", str(self.base)]
         return subprocess.run([*inside, "sh", "-c", command], stdout=subprocess.PIPE, text=True, check=True).stdout

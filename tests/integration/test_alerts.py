@@ -42,7 +42,7 @@ def run_promtool(tmp_path, tests, page_url):
 
 def test_every_rule_does_what_its_cases_say(tmp_path):
     tests = read_cases()["tests"]
-    run_promtool(tmp_path, tests, "file:///usr/share/acme-manager-server/docs/troubles.md")
+    run_promtool(tmp_path, tests, "file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md")
 
 
 def test_alert_about_a_stopped_node_links_to_the_manual_on_a_running_node(tmp_path):

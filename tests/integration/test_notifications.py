@@ -256,7 +256,7 @@ async def test_the_addresses_of_the_manual_and_of_the_page_work(tmp_path: Path) 
         hosts.append(dict(request.headers)[b"host"].decode())
         return Reply(status=200, body=b"ok")
 
-    manual = (Path(__file__).parents[2] / "docs/notifications.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/operations/notifications.md").read_text()
     addresses = dict.fromkeys(re.findall(r"`(\w+://\S+)`|to: (\w+://\S+)", manual))
     shown = {one or other for one, other in addresses}
     assert set(ADDRESSES.values()) <= shown

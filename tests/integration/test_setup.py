@@ -1,4 +1,4 @@
-"""From empty folders to two nodes with `init`, `invite` and `join`, as docs/installation.md has it."""
+"""From empty folders to two nodes with `init`, `invite` and `join`, as docs/installation/install.md has it."""
 
 from __future__ import annotations
 

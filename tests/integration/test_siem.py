@@ -41,7 +41,7 @@ def written() -> list[str]:
 
 async def test_an_entry_arrives_as_one_event_whose_fields_nobody_can_forge(tmp_path: Path) -> None:
     lines = written()
-    (block,) = (block for block in blocks("docs/audit.md") if block.language == "rsyslog")
+    (block,) = (block for block in blocks("docs/operations/audit-log.md") if block.language == "rsyslog")
     listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
     port = listeners[0].socket.getsockname()[1]
     to_us = block.text.replace("siem.example.com", LOOPBACK).replace('port="514"', f'port="{port}"')

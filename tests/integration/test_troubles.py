@@ -1,4 +1,4 @@
-"""Troubles of docs/troubles.md that take real parts: each is brought about, told at every door, and ends as advised."""
+"""Troubles of docs/operations/alert-runbooks.md that take real parts: each is brought about, told at every door, and ends as advised."""
 
 from __future__ import annotations
 

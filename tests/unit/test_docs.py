@@ -69,7 +69,7 @@ def test_every_command_of_the_manual_is_run_or_says_that_it_is_an_example() -> N
 
 
 def test_the_page_about_cas_has_each_that_init_knows_by_name() -> None:
-    page = (ROOT / "docs/cas.md").read_text()
+    page = (ROOT / "docs/certificates/certificate-authorities.md").read_text()
     known = {name: url for name, url in CAS.items() if name != "letsencrypt-staging"}
     assert {
         name for name, url in known.items() if not re.search(rf"(?m)^\|.*`{name}` \| `{re.escape(url)}`", page)
@@ -90,7 +90,7 @@ def test_every_installation_is_from_a_lock_file() -> None:
 
 
 def test_every_claim_about_security_names_a_test_that_is_there() -> None:
-    page = (ROOT / "docs/internals/security.md").read_text()
+    page = (ROOT / "docs/operations/threat-model.md").read_text()
     claims = [
         row for table in re.findall(r"\| test \|\n\|---\|---\|\n((?:\|.*\n)+)", page) for row in table.splitlines()
     ]

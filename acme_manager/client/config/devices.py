@@ -1,6 +1,6 @@
 """Things without an agent that the shipped programs deliver to: what each needs, and what it takes.
 
-The tables in docs/devices.md are made from this, and `-config-check` and the agent know it before a delivery.
+The tables in docs/deployment/devices.md are made from this, and `-config-check` and the agent know it before a delivery.
 """
 
 from __future__ import annotations

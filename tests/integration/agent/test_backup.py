@@ -22,8 +22,8 @@ from tests.parts.openbao import CERTIFICATES, openbao
 
 
 def policy() -> str:
-    """The one that docs/vault.md gives for hosts, for the owner `web`."""
-    (block,) = (block for block in blocks("docs/vault.md") if block.language == "hcl")
+    """The one that docs/installation/vault.md gives for hosts, for the owner `web`."""
+    (block,) = (block for block in blocks("docs/installation/vault.md") if block.language == "hcl")
     return block.text.replace("OWNER", "web")
 
 

@@ -332,4 +332,4 @@ async def test_a_deploy_script_of_acme_sh_shows_secrets_to_nobody_but_the_device
 async def test_every_program_describes_itself(tmp_path: Path, name: str) -> None:
     said = await ask(tmp_path, name, "describe", {})
     assert (said["name"], said["version"]) == (name, 1)
-    assert f"### `{name}`" in (Path(__file__).parents[3] / "docs/destinations.md").read_text()
+    assert f"### `{name}`" in (Path(__file__).parents[3] / "docs/deployment/destinations.md").read_text()

@@ -1,4 +1,4 @@
-"""Services that people have, by the lines in docs/services.md, with the unit that we ship under a systemd of its own.
+"""Services that people have, by the lines in docs/deployment/deploy-hooks.md, with the unit that we ship under a systemd of its own.
 
 It boots the files of this machine, below a layer in memory for everything that is written, and has no network.
 """
@@ -20,8 +20,8 @@ from tests.parts.hosts import why_no_hosts
 from tests.parts.program import find_program
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/services.md").read_text(encoding="utf-8")
-CONFIG = "".join(block.text for block in blocks("docs/services.md") if block.language == "yaml")
+PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")
+CONFIG = "".join(block.text for block in blocks("docs/deployment/deploy-hooks.md") if block.language == "yaml")
 FILES = re.findall(r"(?ms)^`(/\S+)`[^\n]*:\n\n```\n(.*?)^```", PAGE)
 UNIT = ROOT / "config/systemd/acme-manager-client.service"
 

@@ -84,7 +84,7 @@ def for_challenges(proxy: str, upstream: str, at: str) -> str:
         "bind :::80 v4v6": f"bind {at}",
         "listen 80; listen [::]:80;": f"listen {at}; {WEBSOCKETS} {USUAL['nginx']}",
     }
-    text = in_the_manual("docs/http-01.md", proxy, known)
+    text = in_the_manual("docs/certificates/http-01.md", proxy, known)
     text = text.replace("http:// {", f"http://:{at.rpartition(':')[2]} {{\n    bind {LOOPBACK}")
     return f"{USUAL['apache']}\n{text}" if proxy == "apache" else text
 
@@ -172,7 +172,7 @@ async def test_people_and_programs_reach_the_node_that_is_up_through_a_proxy(pro
             "/etc/haproxy/acme.example.com.pem": str(pem),
             "acme.example.com {": f"https://{at} {{\n tls {pem} {pem}",
         }
-        lines = in_the_manual("docs/proxies.md", proxy, known)
+        lines = in_the_manual("docs/installation/reverse-proxies.md", proxy, known)
         if proxy == "apache":
             lines = f"SSLEngine on\nSSLCertificateFile {pem}\n{lines}"
         lines = f"{DEBIAN.get(proxy, '')}{lines}"

@@ -1,4 +1,4 @@
-"""The lines for ACME clients, which are also those of docs/acme-clients.md, entered on hosts of their own.
+"""The lines for ACME clients, which are also those of docs/deployment/acme-clients.md, entered on hosts of their own.
 
 A host here is this machine with its own `/etc`, `/var/lib` and `/var/log`: the lines are run as they are, and leave no
 trace. It trusts the CA, as hosts in a house do.

@@ -59,7 +59,7 @@ async def test_no_server_is_asked_about_the_record_of_a_zone_with_a_wait(bind_se
 
 
 async def test_the_lines_of_the_manual_for_a_name_server_of_ones_own_work(tmp_path: Path) -> None:
-    named_conf, variables = (block.text for block in blocks("docs/dns.md") if block.run == "tested")
+    named_conf, variables = (block.text for block in blocks("docs/certificates/dns-01.md") if block.run == "tested")
     key_line, (rights,) = named_conf.splitlines()[0], re.findall(r"grant acme\. (.+?);", named_conf)
     async with bind(tmp_path, {"example.com": rights}) as server:
         (tmp_path / "acme.key").write_text(key_line.replace("...", server.key.secret))

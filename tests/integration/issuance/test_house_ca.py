@@ -51,13 +51,13 @@ from tests.unit.domain.test_house_ca import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
-PAGE = list(blocks("docs/client-certificates.md"))
+PAGE = list(blocks("docs/certificates/client-certificates.md"))
 [COMMAND] = (one.text.split() for one in PAGE if "init" in one.text)
 [ROOT] = (one.text for one in PAGE if "openssl" in one.text)
 [TRUST] = (one.text for one in PAGE if "update-ca" in one.text)
 [CALLER] = (yaml.safe_load(one.text) for one in PAGE if "\ncertificate:" in one.text)
 [NGINX] = (one.text for one in PAGE if one.language == "nginx")
-[HAPROXY, *APACHE] = re.findall("`(verify [^`]+|SSL[^`]+)`", pages()["docs/client-certificates.md"].read_text())
+[HAPROXY, *APACHE] = re.findall("`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/client-certificates.md"].read_text())
 FOLDER = "/var/lib/acme-manager-client/certificates"
 [CLIENT] = CALLER["certificate"]
 NAME = CLIENT["domain"]  # DNS does not know it

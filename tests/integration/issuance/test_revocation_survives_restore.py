@@ -19,7 +19,7 @@ from tests.parts.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, 
 from tests.parts.node import AS_ADMINISTRATOR
 from tests.parts.program import PATIENCE
 
-PAGE = list(blocks("docs/revocation.md"))
+PAGE = list(blocks("docs/certificates/revocation.md"))
 [ADD_TO_CRL] = (block.text for block in PAGE if block.language == "hcl")
 REVOKE_BY_PEM, FIND_IN_CRL, SEND_CRLS, ROTATE_ROOT = (block.text for block in PAGE if block.language == "bash")
 

@@ -1,4 +1,4 @@
-"""The example knows every key of the agent, and docs/agent-runs.md every step."""
+"""The example knows every key of the agent, and docs/reference/agent-behavior.md every step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from acme_manager.config.schema import keys_of
 from scripts.reference import SECTIONS
 
 ROOT = Path(__file__).parents[3]
-DOCUMENT = (ROOT / "docs/agent-runs.md").read_text(encoding="utf-8")
+DOCUMENT = (ROOT / "docs/reference/agent-behavior.md").read_text(encoding="utf-8")
 EXAMPLE = (ROOT / "config/example-client.yml").read_text(encoding="utf-8")
 
 
@@ -55,5 +55,5 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away_and_says_ever
     assert loaded.warnings == ()
     assert loaded.config.vault is not None
     said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
-    for section in (*SECTIONS["docs/agent-configuration.md"].values(), VaultConfig):
+    for section in (*SECTIONS["docs/reference/agent-configuration.md"].values(), VaultConfig):
         assert set(keys_of(section)) - {"look"} <= said  # the example uses `verify` and `discover` instead

@@ -20,7 +20,7 @@ from acme_manager.errors import ConfigInvalid
 from scripts.reference import SECTIONS
 
 ROOT = Path(__file__).parents[3]
-DOCUMENT = (ROOT / "docs/configuration.md").read_text(encoding="utf-8")
+DOCUMENT = (ROOT / "docs/reference/server-configuration.md").read_text(encoding="utf-8")
 EXAMPLE = (ROOT / "config/example.yml").read_text(encoding="utf-8")
 
 
@@ -55,7 +55,7 @@ def test_the_example_is_a_configuration() -> None:
 
 def test_the_example_says_something_about_every_key() -> None:
     said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
-    for section in SECTIONS["docs/configuration.md"].values():
+    for section in SECTIONS["docs/reference/server-configuration.md"].values():
         assert set(keys_of(section)) <= said
 
 

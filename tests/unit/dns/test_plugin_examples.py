@@ -1,4 +1,4 @@
-"""The examples of docs/plugin-protocol.md do what the page says."""
+"""The examples of docs/reference/plugin-protocol.md do what the page says."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from scripts.manual import blocks
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner
 
-DNS, HOOK = (block.text for block in blocks("docs/plugin-protocol.md") if block.run == "tested")
+DNS, HOOK = (block.text for block in blocks("docs/reference/plugin-protocol.md") if block.run == "tested")
 NAME = "_acme-challenge.example.com"
 
 

@@ -1,4 +1,4 @@
-"""Troubles of docs/troubles.md that take no real parts: each is told with what helps, until it was mended.
+"""Troubles of docs/operations/alert-runbooks.md that take no real parts: each is told with what helps, until it was mended.
 
 Those that do are in tests/integration/test_troubles.py.
 """
