@@ -29,8 +29,8 @@ class Block(NamedTuple):
 
 
 def pages() -> dict[str, Path]:
-    """Return all pages, by their place in the project."""
-    found = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs/internals").glob("*.md")]
+    """Return all pages, by their path in the repository."""
+    found = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     return {str(page.relative_to(ROOT)): page for page in sorted(found)}
 
 

@@ -1,39 +1,165 @@
-"""The commands of the manual, run as readers paste them."""
+"""Runs the examples of the manual literally, and compares their output with the output that the page shows."""
 
 from __future__ import annotations
 
 import os
+import re
+import shlex
+import signal
+import subprocess
 import sys
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
-from scripts.manual import blocks, pages
+from scripts.manual import Block, blocks
 from tests.parts.program import PATIENCE
 
+PROMPT = "$ "
+ANY_TEXT = "..."
+_HERE_DOCUMENT = re.compile(r"(?<!<)<<-? ?['\"]?(\w+)")
 
-async def run_for_dev(folder: Path, variables: Mapping[str, str]) -> list[str]:
-    """Run the blocks marked `dev` on a development server, those of a page in one shell. Returns the pages with any.
 
-    The only issuer there is called `dev`, so that replaces the `letsencrypt` of the manual.
+class Step(NamedTuple):
+    """A command of a `console` block with the output shown, or a whole `bash` block, whose `output` is None."""
+
+    command: str
+    output: str | None
+
+
+def steps(block: Block) -> list[Step]:
+    """Split a block into its commands and their expected output."""
+    if block.language != "console":
+        return [Step(block.text, None)]
+    assert block.text.startswith(PROMPT), f"{block.page}, '{block.heading}': a console block starts with '{PROMPT}'"
+    found = []
+    lines = block.text.splitlines(keepends=True)
+    while lines:
+        command = lines.pop(0).removeprefix(PROMPT)
+        while lines and _is_incomplete(command):
+            command += lines.pop(0)
+        output = ""
+        while lines and not lines[0].startswith(PROMPT):
+            output += lines.pop(0)
+        found.append(Step(command, output))
+    return found
+
+
+def _is_incomplete(command: str) -> bool:
+    """Return True if a shell would read another line: after `\\`, `|` or `&&`, in quotes, or in a here-document."""
+    here_document = _HERE_DOCUMENT.search(command)
+    if here_document:
+        return here_document[1] not in command.splitlines()
+    if command.rstrip().endswith(("\\", "|", "&&")):
+        return True
+    try:
+        shlex.split(command, comments=True)
+    except ValueError:
+        return True
+    return False
+
+
+def output_matches(shown: str, actual: str) -> bool:
+    """Return True if `actual` is the output `shown`, in which `...` stands for any text, or for any number of lines."""
+    pattern = ""
+    for line in _normalized(shown).splitlines():
+        if line.strip() == ANY_TEXT:
+            pattern += r"(?:.*?\n)??"
+        else:
+            pattern += ".*?".join(map(re.escape, line.split(ANY_TEXT))) + r"\n"
+    return re.fullmatch(pattern, _normalized(actual), re.DOTALL) is not None
+
+
+def _normalized(output: str) -> str:
+    """Remove the white space that readers can't see: at the ends of lines, and empty lines around the output."""
+    return "".join(line.rstrip() + "\n" for line in output.rstrip().lstrip("\r\n").splitlines())
+
+
+async def run_blocks(examples: Iterable[Block], folder: Path, variables: Mapping[str, str]) -> None:
+    """Run blocks in one shell in `folder`. Raises AssertionError with each command that differs from the page.
+
+    Every command must succeed, unless the page shows its output: that may be an error message.
+    Processes that the blocks leave in the background are killed.
     """
-    (folder / ".curlrc").write_text("fail\n")  # no step of a script may fail without a word
+    planned = [(block, step) for block in examples for step in steps(block)]
+    assert planned, "there are no blocks to run"
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    ran = []
-    for page in pages():
-        commands = [block.text.replace("letsencrypt", "dev") for block in blocks(page) if block.run == "dev"]
-        if not commands:
+    with tempfile.TemporaryDirectory() as name:
+        results = Path(name)
+        script = _script([step for _, step in planned], results)
+        await _run_shell(script, folder, {"PATH": path, "HOME": str(folder), "LANG": "C.UTF-8", **variables})
+        failures = _failures(planned, results)
+    if failures:
+        raise AssertionError("\n\n".join(failures))
+
+
+def _script(planned: list[Step], results: Path) -> str:
+    """Return a script that writes the output and exit status of each step to files in `results`."""
+    (results / ".curlrc").write_text("fail\n")  # where no output is compared, an HTTP error must fail the command
+    lines = ["set -u"]
+    for number, step in enumerate(planned):
+        if step.output is None:
+            lines.append(f"set -eo pipefail; export CURL_HOME={results}; trap 'echo \"failed: $BASH_COMMAND\"' ERR")
+        else:
+            lines.append("set +e +o pipefail; unset CURL_HOME; trap - ERR")
+        lines.append(f"{{ {step.command}\n}} >{results}/{number}.output 2>&1")
+        lines.append(f"echo $? >{results}/{number}.status")
+    return "\n".join(lines)
+
+
+async def _run_shell(script: str, folder: Path, environ: Mapping[str, str]) -> None:
+    shell = await trio.lowlevel.open_process(
+        ["bash", "-c", script], stdin=subprocess.DEVNULL, cwd=folder, env=environ, start_new_session=True
+    )
+    try:
+        with trio.move_on_after(PATIENCE):
+            await shell.wait()
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+        with trio.CancelScope(shield=True):
+            await shell.wait()
+
+
+def _failures(planned: list[tuple[Block, Step]], results: Path) -> list[str]:
+    failures = []
+    for number, (block, step) in enumerate(planned):
+        output_file = results / f"{number}.output"
+        status_file = results / f"{number}.status"
+        actual = output_file.read_text(errors="replace") if output_file.exists() else ""
+        where = f"{block.page}, '{block.heading}':\n{PROMPT}{step.command}"
+        if not status_file.exists():
+            failures.append(f"{where}--- failed or timed out, with the output:\n{actual}")
+            break
+        shown = step.output or ""
+        status = int(status_file.read_text())
+        if status != 0 and not shown.replace(ANY_TEXT, "").strip():
+            failures.append(f"{where}--- exited with status {status} and the output:\n{actual}")
+        elif step.output is not None and not output_matches(shown, actual):
+            failures.append(f"{where}--- the page shows:\n{shown}--- the output is:\n{actual}")
+    return failures
+
+
+async def run_for_dev(folder: Path, variables: Mapping[str, str], pages: Iterable[str]) -> list[str]:
+    """Run the blocks marked `dev`, each page in its own shell and folder. Returns the pages that have such blocks."""
+    passed = []
+    failures = []
+    for page in pages:
+        examples = [block for block in blocks(page) if block.run == "dev"]
+        if not examples:
             continue
-        with trio.fail_after(PATIENCE):
-            done = await trio.run_process(
-                ["bash", "-euxo", "pipefail", "-c", "\n".join(commands)],
-                capture_stdout=True,
-                capture_stderr=True,
-                check=False,
-                cwd=folder,
-                env={"PATH": path, "HOME": str(folder), **variables},
-            )
-        assert done.returncode == 0, f"{page}:\n{done.stderr.decode()}\n{done.stdout.decode()}"
-        ran.append(page)
-    return ran
+        home = folder / page.removesuffix(".md").replace("/", "-")
+        await trio.Path(home).mkdir()
+        try:
+            await run_blocks(examples, home, variables)
+        except AssertionError as error:
+            failures.append(str(error))
+        else:
+            passed.append(page)
+    if failures:
+        raise AssertionError("\n\n".join(failures))
+    return passed

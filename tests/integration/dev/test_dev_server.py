@@ -6,10 +6,7 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,84 +14,13 @@ import httpx
 import trio
 
 from acme_manager.ports import Step
-from tests.integration.dev.processes import children, until_gone
+from scripts.manual import pages
+from tests.integration.dev.processes import until_gone
+from tests.integration.dev.server import PATIENCE, READY, SERVER, dev_server
 from tests.integration.site import case
 from tests.parts.manual import run_for_dev
-from tests.parts.program import Process, free_port
+from tests.parts.program import free_port
 from tests.parts.tls import self_signed
-from tests.parts.zygote import current
-
-SERVER = Path(sys.executable).with_name("acme-manager-server")
-PATIENCE = 120.0  # seconds, on a busy machine
-READY = "Press Ctrl-C to stop the server."
-
-
-class DevServer:
-    """A running one, with all that it has said so far."""
-
-    def __init__(self, process: Process, output: trio.lowlevel.FdStream) -> None:
-        self.process, self.said, self._output = process, "", output
-
-    async def listen(self, *, until: str = "") -> None:
-        """Take in what it says until it has said that, or until it has ended."""
-        with trio.fail_after(PATIENCE):
-            while not until or until not in self.said:
-                chunk = await self._output.receive_some()
-                if not chunk:
-                    assert not until, self.said
-                    return
-                self.said += chunk.decode()
-
-    @property
-    def openbao(self) -> int:
-        """The process id of its OpenBao."""
-        [pid] = children(self.process.pid)
-        return pid
-
-    @property
-    def curl_lines(self) -> list[str]:
-        """What it invites people to paste."""
-        return re.findall(r"^ +(curl .+)$", self.said, re.MULTILINE)
-
-    async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Send a signal and wait for the end."""
-        os.kill(self.process.pid, number)
-        return await self.ended()
-
-    async def ended(self) -> int:
-        """Wait for the end and return its status."""
-        await self.listen()
-        return self.process.wait(PATIENCE)
-
-
-@asynccontextmanager
-async def dev_server(tmp: Path, *options: str, command: bool = False) -> AsyncIterator[DevServer]:
-    """Temporary folders go to `tmp`; the environment is one that would lead a careless server astray.
-
-    It is forked (tests/parts/zygote.py) unless it is to be started by its `command`.
-    """
-    await trio.Path(tmp).mkdir(exist_ok=True)
-    astray = {"HTTP_PROXY": "http://127.0.0.1:9", "https_proxy": "http://127.0.0.1:9", "VAULT_NAMESPACE": "elsewhere"}
-    environ = {"PATH": os.environ["PATH"], "HOME": str(tmp), "TMPDIR": str(tmp)} | astray
-    reading, writing = os.pipe()
-    async with trio.lowlevel.FdStream(reading) as output:
-        try:
-            process = start((("-dev", *options)), environ, tmp, writing, command=command)
-        finally:
-            os.close(writing)
-        try:
-            yield DevServer(process, output)
-        finally:
-            if process.poll() is None:
-                os.kill(process.pid, signal.SIGKILL)
-                process.wait(PATIENCE)
-
-
-def start(arguments: Sequence[str], environ: Mapping[str, str], folder: Path, output: int, *, command: bool) -> Process:
-    zygote = current()
-    if command or zygote is None:
-        return subprocess.Popen([SERVER, *arguments], stdout=output, stderr=output, env=environ, cwd=folder)
-    return zygote.fork(arguments, folder=folder, env=environ, log=output)
 
 
 async def paste(line: str) -> dict[str, object]:
@@ -126,9 +52,7 @@ async def test_a_first_certificate_comes_about_and_the_lines_that_it_and_the_man
             ["bash", "-c", certbot], capture_stdout=True, capture_stderr=True, env={"PATH": path}
         )
         assert "Successfully received certificate" in done.stdout.decode()
-        (url,) = re.findall(r"^  Web UI +(\S+)/ui/", server.said, re.MULTILINE)
-        token, api_key = re.findall(r"^  (?:API token|Admin API key) +(\S+)$", server.said, re.MULTILINE)
-        assert await run_for_dev(tmp_path, {"URL": url, "TOKEN": token, "API_KEY": api_key})
+        assert await run_for_dev(tmp_path, server.variables, pages())
         openbao = server.openbao
         assert await server.stop() == 0
     await until_gone(openbao)
