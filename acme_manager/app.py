@@ -37,24 +37,24 @@ from acme_manager.issuance.issuer import open_issuer
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports import Issuer, Solver
-from acme_manager.ring.cluster import Ring, open_ring
 from acme_manager.ring.fencing import StoredFence
+from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.settings import addresses_here, find_address, keyring
 from acme_manager.ring.transport import UdpTcpTransport
-from acme_manager.services.assembly import Services, make_services
-from acme_manager.services.base import NodeContext
-from acme_manager.services.health import look_after_clock, watch_external_storage
+from acme_manager.services.health.checks import look_after_clock, watch_external_storage
 from acme_manager.services.issuers.issuers import IssuerKeeper, Issuers
 from acme_manager.services.issuers.solvers import DnsMethods, HttpChallenges, Responders, TlsChallenges
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.services.private_ca.records import CaRecords
-from acme_manager.services.settings import Follower
-from acme_manager.services.storage import run_embedded, share_room
+from acme_manager.services.runtime.dependencies import NodeContext
+from acme_manager.services.runtime.settings import Follower
+from acme_manager.services.runtime.storage import run_embedded, share_room
+from acme_manager.services.wiring import Services, make_services
 from acme_manager.storage import keys
 from acme_manager.storage.guarded import GuardedStorage
 from acme_manager.storage.login import KnownCredentials
 from acme_manager.storage.vault import VaultStorage, open_vault
-from acme_manager.structure import Bell, background
+from acme_manager.util.concurrency import Bell, background
 from acme_manager.web.site import Site
 from acme_manager.workers.config_watcher import follow_configuration
 from acme_manager.workers.leader import lead

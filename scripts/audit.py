@@ -16,8 +16,8 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.clock import SystemClock
-from acme_manager.connection_errors import reason
+from acme_manager.net.errors import reason
+from acme_manager.util.clock import SystemClock
 
 _CONFIG = Path(__file__).parents[1] / "config"
 _SHIPPED = ("agent", "embedded", "lego")  # lock files that have together what users get

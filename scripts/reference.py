@@ -15,13 +15,12 @@ from typing import Any
 import attrs
 from prometheus_client import CollectorRegistry
 
+from acme_manager.agent.config.devices import DEVICES, READ, Device
+from acme_manager.agent.config.model import CommonSection, Destination, WantedCertificate
+from acme_manager.agent.flags import ClientFlags
 from acme_manager.api.problem_kinds import ALL_KINDS
 from acme_manager.cli.goflags import format_value
-from acme_manager.client.config.devices import DEVICES, READ, Device
-from acme_manager.client.config.model import CommonSection, Destination, WantedCertificate
-from acme_manager.client.flags import ClientFlags
-from acme_manager.clock import SystemClock
-from acme_manager.config.flag import FlagType, flags_of
+from acme_manager.config.flag_types import FlagType, flags_of
 from acme_manager.config.flags import Flags
 from acme_manager.config.http_stores import S3Config
 from acme_manager.config.model import (
@@ -50,9 +49,10 @@ from acme_manager.dns.registry import (
     lexicon_providers,
 )
 from acme_manager.domain.audit import EVENTS
-from acme_manager.domain.limits import Limits
+from acme_manager.domain.rate_limits import Limits
 from acme_manager.domain.session import OidcOwner
-from acme_manager.plugins import PluginMetrics, PluginRunner
+from acme_manager.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.util.clock import SystemClock
 from scripts import architecture
 from scripts.manual import ROOT, Rows, Table, with_tables
 

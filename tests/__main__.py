@@ -39,9 +39,9 @@ _VIRTUAL = ("tests/laws", "tests/simulation")
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))
 _SERVICES = tuple(f"tests/unit/{one}" for one in ("domain", "issuance", "ring", "services"))
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
-    *_without(*(f"tests/unit/{one}" for one in ("acme_server", "api", "cli", "confined", "plugins", "web"))),
-    *_without(*(f"tests/unit/client/{one}" for one in ("destinations", "files", "test_accidents.py", "test_run.py"))),
-    *_without(*(f"tests/unit/services/{one}" for one in ("leader", "operations", "renewal"))),
+    *_without(*(f"tests/unit/{one}" for one in ("acme_server", "api", "cli", "sandbox", "plugins", "web"))),
+    *_without(*(f"tests/unit/agent/{one}" for one in ("destinations", "files", "test_accidents.py", "test_run.py"))),
+    *_without(*(f"tests/unit/services/{one}" for one in ("leader", "bulk_operations", "renewal"))),
     *_without("tests/unit/domain/test_fields.py", "tests/unit/workers/test_event_loop.py"),
     "--ignore-glob=tests/unit/ring/test_*.py",
 )

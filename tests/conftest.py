@@ -19,8 +19,8 @@ from hypothesis import HealthCheck, settings
 from trio._core import _run as scheduler
 from trio.testing import MockClock
 
-from acme_manager import logs
-from acme_manager.warned import memory
+from acme_manager.observability import logs
+from acme_manager.observability.recent_warnings import memory
 from tests.fakes.clock import virtual_clock
 from tests.parts.kept import kept_servers
 from tests.parts.private_network import enter_private_network
@@ -91,7 +91,7 @@ def no_services_of_the_machine() -> Iterator[None]:
     """Without a private network, which takes root, let the agent in this process discover no services at all."""
     with pytest.MonkeyPatch.context() as patch:
         if not _HAS_PRIVATE_NETWORK:
-            patch.setattr("acme_manager.client.checks.services.listeners", list)
+            patch.setattr("acme_manager.agent.verification.services.listeners", list)
         yield
 
 

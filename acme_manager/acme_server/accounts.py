@@ -20,10 +20,10 @@ from acme_manager.domain.throttle import household
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports import Clock, SharedMap, Storage
-from acme_manager.services.shared import Entries, Index
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
+from acme_manager.services.state.tables import Entries, Index
 from acme_manager.storage import keys
-from acme_manager.structure import Checkpoints, together
+from acme_manager.util.concurrency import Checkpoints, together
 
 PENDING = "acme-pending/"  # followed by the account's ID
 _MOST_PENDING = 100  # clients in the list: anybody can register

@@ -12,12 +12,12 @@ from acme_manager.acme_server import routes
 from acme_manager.acme_server.accounts import PendingAccount
 from acme_manager.acme_server.middleware import server
 from acme_manager.acme_server.registration import AccountActions
-from acme_manager.api.answers import answer, filled
 from acme_manager.api.auth import for_administrators, require_api_key, require_token, sends_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, Nothing, describe
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer, filled
 from acme_manager.domain.audit import difference
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.token import Token

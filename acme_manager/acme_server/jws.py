@@ -25,7 +25,7 @@ from joserfc.jwk import ECKey, OKPKey, RSAKey
 from joserfc.jws import JWSRegistry
 
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.domain.encoded import b64, from_json
+from acme_manager.domain.encoding import b64, from_json
 
 # For accounts and certificates' own keys: neither `none`, nor a MAC, which could be forged with a public key.
 _ALGORITHMS = {

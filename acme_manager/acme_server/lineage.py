@@ -26,14 +26,14 @@ from acme_manager.domain.certificate import Certificate, CertificateId, StoredCe
 from acme_manager.domain.issued import ClientOrder, continued, kind_of, others_in
 from acme_manager.domain.keys import certificate_id as id_of
 from acme_manager.domain.names import Identifier, names_at_once
-from acme_manager.domain.planning import client_due, life_of
+from acme_manager.domain.renewal_plan import client_due, life_of
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import CertificateNotFound, Outdated, Unavailable
 from acme_manager.ports import Clock
 from acme_manager.services.activity.fetches import Fetches
-from acme_manager.services.assembly import Services
-from acme_manager.services.shared import Index
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
+from acme_manager.services.state.tables import Index
+from acme_manager.services.wiring import Services
 
 READ_TIMEOUT_SECONDS = 2.0
 _RANDOM = 16  # digits of a serial number that no two CAs give: public ones have 64 random bits at least

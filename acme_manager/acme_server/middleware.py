@@ -24,7 +24,7 @@ from acme_manager.api.capacity import take_share
 from acme_manager.api.forward import serve_on_leader
 from acme_manager.api.request import HOP, current_request, services
 from acme_manager.domain import formats
-from acme_manager.domain.encoded import from_json
+from acme_manager.domain.encoding import from_json
 from acme_manager.domain.go_json import encode
 from acme_manager.errors import (
     AcmeManagerError,

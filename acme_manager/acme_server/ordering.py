@@ -27,12 +27,12 @@ from acme_manager.acme_server.records import AccountStatus, AcmeAccount, AcmeOrd
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams, StoredCertificate
 from acme_manager.domain.keys import Csr, asks_for_client_auth, belong_together, check_csr, parse_csr, read_csr
-from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
-from acme_manager.domain.pasted import csr_as_sent
-from acme_manager.domain.planning import MAX_LIFETIME_DAYS
+from acme_manager.domain.rate_limits import ClientAuth, known_ca
+from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.request import listed
 from acme_manager.domain.restrictions import allows_issuer, refused_names
+from acme_manager.domain.sanitize import csr_as_sent
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import Scope, Token, end_of
 from acme_manager.domain.validation import check_csr_for_private_ca
@@ -46,12 +46,12 @@ from acme_manager.errors import (
     RateLimited,
     Unavailable,
 )
-from acme_manager.metrics import PREFIX as METRIC
-from acme_manager.metrics import from_zero
+from acme_manager.observability.metrics import PREFIX as METRIC
+from acme_manager.observability.metrics import from_zero
 from acme_manager.ports import IssuerFacts
-from acme_manager.services.assembly import Services
 from acme_manager.services.preflight.dns import judge_caa
-from acme_manager.structure import background
+from acme_manager.services.wiring import Services
+from acme_manager.util.concurrency import background
 
 _log = structlog.get_logger(__name__)
 

@@ -18,9 +18,9 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import Unavailable
 from acme_manager.ports import Clock, RingPort
-from acme_manager.services.shared import Entries, Fact, Index, SharedTable
-from acme_manager.services.state import State
-from acme_manager.structure import Waits, arrives
+from acme_manager.services.state.state import State
+from acme_manager.services.state.tables import Entries, Fact, Index, SharedTable
+from acme_manager.util.concurrency import Waits, arrives
 
 
 class AcmeOrders(SharedTable[AcmeOrder]):

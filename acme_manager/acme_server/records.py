@@ -12,7 +12,7 @@ from acme_manager.acme_server.problems import Refusal
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import csr_content
 from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.planning import life_of
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.times import milliseconds
 
 READY_FOR = timedelta(days=1)  # until its client finalizes it

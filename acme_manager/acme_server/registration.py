@@ -13,7 +13,7 @@ from acme_manager.acme_server.ordering import ended
 from acme_manager.acme_server.problems import HOW, REGISTER_AGAIN, AcmeProblem
 from acme_manager.acme_server.records import AccountStatus, AcmeAccount
 from acme_manager.acme_server.server import AcmeServer
-from acme_manager.api.answers import filled
+from acme_manager.api.responses import filled
 from acme_manager.domain.sizes import shortened
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import Token

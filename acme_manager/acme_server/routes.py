@@ -30,21 +30,21 @@ from acme_manager.acme_server.records import AcmeAccount, AcmeOrder, OrderStatus
 from acme_manager.acme_server.registration import AccountActions
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.observe import recorded_as
+from acme_manager.api.middleware import recorded_as
 from acme_manager.api.problems import has_proxy_path
 from acme_manager.api.request import HOP, current_place, current_request, current_source, note_fetch, services
 from acme_manager.build import manual
+from acme_manager.domain.bulk_operation import UNTOUCHED, Demands
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.encoded import b64, from_json
+from acme_manager.domain.encoding import b64, from_json
 from acme_manager.domain.issued import with_serial
 from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.domain.operation import UNTOUCHED, Demands
-from acme_manager.domain.planning import NOTHING_KNOWN, RenewalPlan, RenewalState
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN, RenewalPlan, RenewalState
 from acme_manager.domain.times import from_milliseconds, rfc3339
 from acme_manager.errors import CertificateNotFound
 from acme_manager.ports import IssuerFacts
 from acme_manager.services.activity.fetches import program_of
-from acme_manager.structure import arrives
+from acme_manager.util.concurrency import arrives
 
 routes = Blueprint("acme", __name__, url_prefix="/acme")
 

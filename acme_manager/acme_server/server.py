@@ -33,23 +33,23 @@ from acme_manager.api.server import Door
 from acme_manager.api.tls import new_server_context
 from acme_manager.config.model import AcmeServerConfig
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams, StoredCertificate, name_for
-from acme_manager.domain.encoded import b64, from_base64
+from acme_manager.domain.encoding import b64, from_base64
 from acme_manager.domain.keys import certificate_id, describe, spki
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.request import Reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AcmeManagerError, InvalidRequest, StorageDenied, StorageUnavailable
+from acme_manager.net.tls_files import load_pem
 from acme_manager.ports import Clock, RingPort, Storage
-from acme_manager.retries import Told
-from acme_manager.services.assembly import Services
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.own import OwnCertificate
+from acme_manager.services.certificates.server_certificate import OwnCertificate
 from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion, RevokedSerials, facts_of
-from acme_manager.services.state import State
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.state import State
+from acme_manager.services.wiring import Services
 from acme_manager.storage import keys
 from acme_manager.storage.records import in_time, read_or_make
-from acme_manager.tls_files import load_pem
+from acme_manager.util.backoff import Told
 
 _log = structlog.get_logger(__name__)
 

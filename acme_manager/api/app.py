@@ -24,12 +24,12 @@ from werkzeug.wrappers import Response as WerkzeugResponse
 from acme_manager.api import (
     approvals,
     audit,
+    bulk_operations,
     certificates,
     cluster,
     crls,
-    emergencies,
     issuers,
-    operations,
+    key_compromise,
     private_ca,
     system,
     teams,
@@ -40,15 +40,15 @@ from acme_manager.api.auth import bearer_of, sends_token, typed
 from acme_manager.api.capacity import EXTENSION as SHARES
 from acme_manager.api.capacity import Capacity, Shares
 from acme_manager.api.forward import EXTENSION, REFUSED, Forwarder
-from acme_manager.api.observe import Observer, note_plain, note_request, request_id
+from acme_manager.api.middleware import Observer, note_plain, note_request, request_id
 from acme_manager.api.problems import problem_response
 from acme_manager.api.request import HOP, NEEDS_TLS, NO_ROOM, PATHS_WITHOUT_TLS, ApiRequest, current_request, is_browser
 from acme_manager.config.model import Flags
-from acme_manager.domain.pasted import refuse_private_keys
+from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.domain.sizes import BODY, CRL_BODY
 from acme_manager.domain.token import split_bearer
 from acme_manager.errors import AcmeManagerError, Busy, NeedsTls, NotAuthenticated
-from acme_manager.services.assembly import Services
+from acme_manager.services.wiring import Services
 
 _ABOUT_STATE = ("/api/", "/ui/")  # paths whose answers need the certificates and tokens
 _CERTIFICATES = "/api/v1/certificate"
@@ -58,13 +58,13 @@ _REST_OF_BODY = 5.0  # seconds that a client has to send the rest of a request t
 _ROUTES = (
     certificates.routes,
     certificates.check_routes,
-    emergencies.routes,
+    key_compromise.routes,
     reports.event_routes,
     reports.discovery_routes,
     reports.finding_routes,
     reports.routes,
-    operations.routes,
-    operations.cleanup_routes,
+    bulk_operations.routes,
+    bulk_operations.cleanup_routes,
     cluster.resync_routes,
     reports.invitation_routes,
     issuers.routes,

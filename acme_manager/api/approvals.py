@@ -9,12 +9,12 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer, filled
 from acme_manager.api.auth import require_caller, require_scope, require_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer, filled
 from acme_manager.domain.approval import ALL_ISSUERS, ApprovalRequest, Participant, Status
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.names import bare_name, bare_names

@@ -12,16 +12,16 @@ import trio
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer, filled
 from acme_manager.api.auth import for_administrators, require_api_key, require_token, sends_token
 from acme_manager.api.listing import whole_number
 from acme_manager.api.openapi import API_KEY, BEARER, Csv, Lines, describe
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer, filled
 from acme_manager.domain.audit import AuditRecord, AuditSearch, ChainBreak, entry_to_json
+from acme_manager.domain.bulk_operation import instant_of
 from acme_manager.domain.certificate import EVERYTHING, Access
 from acme_manager.domain.csv_text import csv_cell, csv_lines
 from acme_manager.domain.go_json import encode
-from acme_manager.domain.operation import instant_of
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.errors import InvalidRequest, StorageUnavailable, Unavailable
 from acme_manager.services.audit.log import Audit

@@ -11,7 +11,7 @@ import trio
 from quart import Response
 
 from acme_manager.api.capacity import take_share
-from acme_manager.api.observe import WRONG_KEY
+from acme_manager.api.middleware import WRONG_KEY
 from acme_manager.api.openapi import API_KEY, describe
 from acme_manager.api.request import API_KEY_CHALLENGE, current_place, current_request, current_source, services
 from acme_manager.config.model import ApiKey

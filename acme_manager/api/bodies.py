@@ -21,11 +21,11 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.pasted import refuse_private_keys
 from acme_manager.domain.request import MISTAKES
+from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.domain.token import NEVER
 from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
-from acme_manager.structure import aside
+from acme_manager.util.concurrency import aside
 
 P = TypeVar("P", bound=attrs.AttrsInstance)
 

@@ -10,7 +10,6 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer, answer_lines, filled
 from acme_manager.api.auth import require_any_token, require_scope, require_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import CERTIFICATE, on_leader
@@ -25,6 +24,7 @@ from acme_manager.api.listing import (
 )
 from acme_manager.api.openapi import WRITE, Nothing, describe
 from acme_manager.api.request import current_request, note_fetch, services
+from acme_manager.api.responses import answer, answer_lines, filled
 from acme_manager.domain.audit import KEY_READ
 from acme_manager.domain.certificate import (
     Certificate,
@@ -33,9 +33,9 @@ from acme_manager.domain.certificate import (
     StoredCertificate,
     stored_to_json,
 )
+from acme_manager.domain.confusables import did_you_mean
 from acme_manager.domain.go_json import extend
 from acme_manager.domain.lifetime import shortened_lifetime
-from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.domain.request import Finding, Reason, RenewParams, parse_reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest

@@ -9,13 +9,13 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer, filled
 from acme_manager.api.auth import for_administrators
 from acme_manager.api.forward import on_leader
-from acme_manager.api.observe import recorded_as
+from acme_manager.api.middleware import recorded_as
 from acme_manager.api.openapi import WRITE, Nothing, describe
 from acme_manager.api.request import current_request, is_browser, lead_to, services
-from acme_manager.domain.pasted import refuse_private_keys
+from acme_manager.api.responses import answer, filled
+from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
 
 routes = Blueprint("cluster", __name__)

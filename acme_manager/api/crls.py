@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import TRANSFER
 from acme_manager.api.openapi import File, describe
 from acme_manager.api.request import services
+from acme_manager.api.responses import TRANSFER
 from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.services.issuers.published_crls import find_crl
 

@@ -28,17 +28,17 @@ from werkzeug.datastructures import Headers
 from werkzeug.exceptions import NotFound
 
 from acme_manager.api.auth import Handler, typed
-from acme_manager.api.observe import recorded_as
+from acme_manager.api.middleware import recorded_as
 from acme_manager.api.problem_kinds import KINDS
 from acme_manager.api.problems import problem_response
 from acme_manager.api.request import API_KEY_CHALLENGE, HOP, PREFIX, ApiRequest, current_request, services
 from acme_manager.api.tls import Tls
-from acme_manager.connection_errors import causes, distrust
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import ConfigInvalid, InvalidRequest, NotAuthenticated, NotLeader, OutcomeUnknown, Unavailable
+from acme_manager.net.errors import causes, distrust
 from acme_manager.ports import Cluster
-from acme_manager.services.readiness import Findings
-from acme_manager.structure import aside, background
+from acme_manager.services.health.readiness import Findings
+from acme_manager.util.concurrency import aside, background
 
 _log = structlog.get_logger(__name__)
 

@@ -16,29 +16,29 @@ from msgspec import Meta, convert
 from quart import Blueprint, Response, send_from_directory
 from werkzeug.exceptions import NotFound as NoFile
 
-from acme_manager.api.answers import TRANSFER, answer, answer_list, filled
 from acme_manager.api.auth import require_any_token, require_token, sends_token
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import on_leader
 from acme_manager.api.listing import OneCertificate
 from acme_manager.api.openapi import WRITE, File, Nothing, Text, describe
 from acme_manager.api.request import NO_ROOM, current_place, current_request, current_source, sender_of, services
+from acme_manager.api.responses import TRANSFER, answer, answer_list, filled
 from acme_manager.build import how_to_add
 from acme_manager.domain.audit import difference
 from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.discovery import Findings
 from acme_manager.domain.go_json import encode
-from acme_manager.domain.installation import entry_of
+from acme_manager.domain.host_report import HostUse, Installed, Report, Served, check_host
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.keys import key_type_for
-from acme_manager.domain.report import HostUse, Installed, Report, Served, check_host
 from acme_manager.domain.request import HostParams
-from acme_manager.domain.sighting import Findings
+from acme_manager.domain.service_snippets import entry_of
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import Busy, InvalidRequest, NotFound, RateLimited, Unavailable
+from acme_manager.services.access.invitations import Invitation
 from acme_manager.services.access.tokens import facts_of
 from acme_manager.services.activity.host_reports import HOSTS, HostReport
-from acme_manager.services.invitations import Invitation
 
 routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")

@@ -19,12 +19,12 @@ from acme_manager.domain.certificate import Access, Certificate, CertificateId, 
 from acme_manager.domain.go_json import Line
 from acme_manager.domain.labels import has_labels, parse_labels, wanted_labels
 from acme_manager.domain.names import as_stored, bare_name, searchable
-from acme_manager.domain.searching import words_in
+from acme_manager.domain.search import words_in
 from acme_manager.domain.times import parse_time
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.versions import CertificateVersion
-from acme_manager.structure import aside
+from acme_manager.util.concurrency import aside
 
 SORTABLE, _SEARCHED = used_in(Use.API_SORT), used_in(Use.API_SEARCH)
 _MOST_WITH_VERSIONS = 100

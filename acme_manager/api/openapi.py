@@ -22,7 +22,7 @@ from acme_manager import __version__
 from acme_manager.api.problem_kinds import ALL_KINDS
 from acme_manager.api.problems import ProblemDocument
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.report import Report
+from acme_manager.domain.host_report import Report
 from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
 from acme_manager.domain.sizes import limits_of
 

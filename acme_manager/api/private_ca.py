@@ -8,14 +8,14 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer
 from acme_manager.api.auth import for_administrators, require_caller
 from acme_manager.api.bodies import read_body
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer
 from acme_manager.domain.ca_hierarchy import roots_of
-from acme_manager.domain.pasted import refuse_private_keys
+from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.domain.sizes import BODY, SERIALS
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import InvalidRequest

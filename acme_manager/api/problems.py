@@ -23,7 +23,7 @@ from acme_manager.api.problem_kinds import KINDS, ProblemKind, kind_of
 from acme_manager.api.request import ApiRequest, services, without_credentials
 from acme_manager.domain.go_json import encode
 from acme_manager.domain.sizes import shortened, shortened_but_links
-from acme_manager.structure import leaves
+from acme_manager.util.concurrency import leaves
 
 _log = structlog.get_logger(__name__)
 

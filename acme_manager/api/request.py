@@ -20,7 +20,7 @@ from acme_manager.domain.token import split_bearer
 from acme_manager.errors import ApprovalPending, NotAuthenticated
 from acme_manager.ports import Cluster
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.assembly import Services
+from acme_manager.services.wiring import Services
 
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
 API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'

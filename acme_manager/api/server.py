@@ -25,7 +25,7 @@ from hypercorn.typing import ASGIFramework
 from quart_trio import QuartTrio
 
 from acme_manager.api.acme_tls import Certificates, Replayed, is_validation, read_hello, show_certificate
-from acme_manager.api.connection import Connection, ConnectionTimeouts, Context
+from acme_manager.api.hypercorn_connection import Connection, ConnectionTimeouts, Context
 from acme_manager.api.request import NEEDS_TLS, NO_ROOM
 from acme_manager.api.tls import Tls
 from acme_manager.config.address import LISTEN_ADDRESS, join_host_port, parse_address
@@ -33,10 +33,10 @@ from acme_manager.config.flags import without_effect
 from acme_manager.config.model import Config as Configuration
 from acme_manager.config.model import Flags
 from acme_manager.errors import wrong_flag
-from acme_manager.proxies import is_loopback
+from acme_manager.net.proxy_config import is_loopback
 from acme_manager.ring.settings import RingSettings, keyring
-from acme_manager.structure import lone_error, open_listeners
-from acme_manager.systemd import how_to_apply
+from acme_manager.util.concurrency import lone_error, open_listeners
+from acme_manager.util.systemd import how_to_apply
 
 # The PROXY protocol: what a proxy that passes connections on as they are says first, namely who the client is.
 # https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt, both versions.
@@ -340,7 +340,7 @@ def limits_of(flags: Flags) -> ConnectionTimeouts:
 
 def _hypercorn_config() -> Config:
     config = Config()
-    config.accesslog = None  # observe.py logs every request
+    config.accesslog = None  # middleware.py logs every request
     config.errorlog = logging.getLogger("hypercorn.error")
     config.include_server_header = False
     config.h11_max_incomplete_size = _MAX_HEAD

@@ -14,18 +14,18 @@ from msgspec import Meta
 from prometheus_client import exposition
 from quart import Blueprint, Response, abort, current_app
 
-from acme_manager.api.answers import answer, filled, in_parts
 from acme_manager.api.auth import for_administrators, require_caller
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, Text, describe, document
 from acme_manager.api.problem_kinds import ALL_KINDS
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer, filled, in_parts
 from acme_manager.domain.certificate import EVERYTHING, CertificateId
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.health import PluginFacts
+from acme_manager.services.alerts.system import troubles
+from acme_manager.services.health.checks import PluginFacts
 from acme_manager.services.limits.budgets import report
-from acme_manager.services.problems.troubles import troubles
 
 routes = Blueprint("system", __name__)
 

@@ -10,12 +10,12 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer
 from acme_manager.api.auth import for_administrators
 from acme_manager.api.bodies import read_body, sent_fields
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import WRITE, Nothing
 from acme_manager.api.request import current_request, sender_of, services
+from acme_manager.api.responses import answer
 from acme_manager.domain.audit import difference
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Token

@@ -15,18 +15,18 @@ import trio
 from cryptography.hazmat.primitives.serialization import Encoding
 from typing_extensions import override
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import NO_SECRET, Config, Flags, TlsConfig
 from acme_manager.domain.keys import describe, split_chain
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.server_identity import ServerIdentity, period_of
 from acme_manager.errors import ConfigInvalid, wrong_setting
-from acme_manager.files import state_of_files
+from acme_manager.net.tls import alike, any_server, server_tls
+from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file, load_certificate_and_key, load_pem
 from acme_manager.ports import Clock
-from acme_manager.services.settings import Reconfigurable
-from acme_manager.structure import Bell
-from acme_manager.tls_files import UnusableTlsFile, load_ca_file, load_certificate_and_key, load_pem
-from acme_manager.trust import alike, any_server, server_tls
+from acme_manager.services.runtime.settings import Reconfigurable
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import Bell
+from acme_manager.util.files import state_of_files
 
 _log = structlog.get_logger(__name__)
 

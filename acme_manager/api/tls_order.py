@@ -18,16 +18,16 @@ from acme_manager.api.tls import Tls
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.domain.certificate import API, CertificateParams, StoredCertificate
 from acme_manager.domain.names import IdentifierType, parse_identifier
-from acme_manager.files import read_text, replace_text
 from acme_manager.ports import Cluster
 from acme_manager.services.activity.fetches import PlainHttp
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.own import OwnCertificate
-from acme_manager.services.readiness import Findings
-from acme_manager.services.settings import Follower, Settings
-from acme_manager.services.state import State
-from acme_manager.services.watches import ExpiryWatch, Shown
+from acme_manager.services.certificates.server_certificate import OwnCertificate
+from acme_manager.services.health.monitors import ExpiryWatch, Shown
+from acme_manager.services.health.readiness import Findings
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.settings import Follower, Settings
+from acme_manager.services.state.state import State
+from acme_manager.util.files import read_text, replace_text
 
 _log = structlog.get_logger(__name__)
 

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer, filled
 from acme_manager.api.auth import (
     Handler,
     bearer_of,
@@ -22,12 +21,13 @@ from acme_manager.api.bodies import read_body, sent_fields
 from acme_manager.api.forward import on_leader
 from acme_manager.api.openapi import API_KEY, BEARER, WRITE, Nothing, describe
 from acme_manager.api.request import current_request, sender_of, services
+from acme_manager.api.responses import answer, filled
 from acme_manager.domain import formats
 from acme_manager.domain.audit import difference
 from acme_manager.domain.request import RenewalParams, TokenParams
 from acme_manager.domain.token import Scope, Token, token_to_json
 from acme_manager.errors import Outdated
-from acme_manager.services.access.host_codes import is_from
+from acme_manager.services.access.enrollment import is_from
 from acme_manager.services.access.tokens import facts_of, mark, state
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")

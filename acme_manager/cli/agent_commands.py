@@ -47,7 +47,7 @@ AGENT = Command(
     details="With a command, the program runs that command and exits.",
     arguments="[COMMAND]",
     examples=("status", "-dry-run", "-client.once"),
-    flags_class="acme_manager.client.flags:ClientFlags",
+    flags_class="acme_manager.agent.flags:ClientFlags",
     manual_page="agent.md",
     commands=(
         _command(

@@ -9,13 +9,11 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.dialogue import beside, checked
+from acme_manager.cli.prompts import beside, checked
 from acme_manager.cli.server_user import as_invoker, in_folder, open_named
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import Config, Flags
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import wrong_flag
-from acme_manager.files import read_text, replacement
 from acme_manager.services.audit.outbox import HostCommand, noted
 from acme_manager.services.backup.backup import BackupReader, BackupStart, Restoring, Saving, noting_backup, prefixes_of
 from acme_manager.services.backup.encryption import (
@@ -26,7 +24,9 @@ from acme_manager.services.backup.encryption import (
     read_identities,
     read_recipient,
 )
-from acme_manager.services.storage import open_storage
+from acme_manager.services.runtime.storage import open_storage
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.files import read_text, replacement
 
 _CONNECTIONS = 8
 

@@ -19,7 +19,7 @@ from acme_manager.cli.goflags import (
     parse,
     refuse,
 )
-from acme_manager.config.flag import Flag, flags_of
+from acme_manager.config.flag_types import Flag, flags_of
 
 _WIDTH = 100
 _MIN_SIMILARITY = 0.7

@@ -12,7 +12,6 @@ import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.build import how_to_add
-from acme_manager.clock import SystemClock
 from acme_manager.config.document import Steps
 from acme_manager.config.model import Config, Flags
 from acme_manager.config.plugins import DNS
@@ -25,9 +24,10 @@ from acme_manager.dns.registry import Registry, reference, sources_of
 from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.names import bare_name, parse_identifier
 from acme_manager.errors import Complaint, ConfigInvalid, InvalidRequest, Rejected
-from acme_manager.plugins import PluginMetrics, PluginRunner
-from acme_manager.services.storage import open_storage
-from acme_manager.structure import together
+from acme_manager.plugin_runner import PluginMetrics, PluginRunner
+from acme_manager.services.runtime.storage import open_storage
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import together
 
 _AT_ONCE = 4  # programs
 _TIERS = (Tier.OWN, Tier.VERIFIED, Tier.RECORDED, Tier.MAPPED)

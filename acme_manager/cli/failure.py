@@ -9,12 +9,12 @@ import traceback
 from collections.abc import Mapping, Sequence
 from typing import Any, BinaryIO
 
-from acme_manager import logs
 from acme_manager.cli.start import INTERRUPTED, reader_is_gone
 from acme_manager.errors import AcmeManagerError, ConfigInvalid
-from acme_manager.files import user_name
-from acme_manager.structure import leaves
-from acme_manager.systemd import Systemd
+from acme_manager.observability import logs
+from acme_manager.util.concurrency import leaves
+from acme_manager.util.files import user_name
+from acme_manager.util.systemd import Systemd
 
 CONFIGURATION = 78  # EX_CONFIG in sysexits.h; the units list it in RestartPreventExitStatus
 

@@ -14,7 +14,7 @@ from typing import NoReturn, TypeVar
 
 import attrs
 
-from acme_manager.config.flag import GO_BOOLEANS, Flag, FlagType, FlagValue, as_fields, flags_of, go_boolean
+from acme_manager.config.flag_types import GO_BOOLEANS, Flag, FlagType, FlagValue, as_fields, flags_of, go_boolean
 from acme_manager.domain.times import format_go_duration, parse_go_duration
 
 HELP_ALL = frozenset({"-help-all", "--help-all"})

@@ -11,8 +11,8 @@ from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.config.address import LISTEN_ADDRESS, parse_address
 from acme_manager.config.flags import Flags
 from acme_manager.errors import ConfigInvalid
-from acme_manager.tls_files import load_certificate_and_key
-from acme_manager.trust import any_server
+from acme_manager.net.tls import any_server
+from acme_manager.net.tls_files import load_certificate_and_key
 
 _PATIENCE = 5.0  # seconds, for everything
 _REQUEST = b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"

@@ -15,10 +15,10 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.build import manual
 from acme_manager.cli.api_key import make_key, with_key
-from acme_manager.cli.dialogue import Dialogue, environment, handing_out, talk, yes_or_no
 from acme_manager.cli.dns_commands import check_provider
 from acme_manager.cli.goflags import read_or_exit
 from acme_manager.cli.init_questions import EMBEDDED, InitFlags, Questions, Settings
+from acme_manager.cli.prompts import Dialogue, environment, handing_out, talk, yes_or_no
 from acme_manager.config import dotenv
 from acme_manager.config.address import join_host_port
 from acme_manager.config.document import read_document
@@ -29,8 +29,7 @@ from acme_manager.domain.http_challenge import STORED_BUILTIN
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.errors import AcmeManagerError, wrong_flag, wrong_setting
-from acme_manager.files import read_text
-from acme_manager.http01.leads_here import leads_here
+from acme_manager.http01.reachability import leads_here
 from acme_manager.http01.store import HTTP01
 from acme_manager.ring.settings import other_members, own_address
 from acme_manager.services.preflight.dns import look_at_addresses
@@ -40,6 +39,7 @@ from acme_manager.setup.other_node import has_tls
 from acme_manager.setup.yaml_text import as_lines, with_value
 from acme_manager.storage.keys import FENCE
 from acme_manager.storage.vault import open_vault
+from acme_manager.util.files import read_text
 
 _HEADER = """\
 # ACME Manager configuration. Keep this file identical on all nodes. Reference: {manual}

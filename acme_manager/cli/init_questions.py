@@ -14,19 +14,19 @@ import attrs
 import trio
 
 from acme_manager.build import manual, shipped
-from acme_manager.cli.dialogue import Dialogue, NewKeyFlags, checked, prompt, yes_or_no
 from acme_manager.cli.dns_commands import all_providers
+from acme_manager.cli.prompts import Dialogue, NewKeyFlags, checked, prompt, yes_or_no
 from acme_manager.config import readers
-from acme_manager.config.flag import flag
+from acme_manager.config.flag_types import flag
 from acme_manager.config.model import VAULT_PKI, DnsConfig, IssuerConfig, read_names
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.providers import ProviderInfo
 from acme_manager.dns.registry import Registry
+from acme_manager.domain.confusables import did_you_mean
 from acme_manager.domain.http_challenge import BUILTIN
-from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.errors import IN_FILE, ConfigInvalid, IssuanceFailed, IssuerUnavailable, wrong_flag
 from acme_manager.issuance.client import needs_binding
-from acme_manager.proxies import variables_in
+from acme_manager.net.proxy_config import variables_in
 from acme_manager.setup.files import Places
 from acme_manager.storage.embedded.program import find_binary
 
@@ -45,7 +45,7 @@ CAS = {
     "actalis": "https://acme-api.actalis.com/acme/directory",
 }
 _PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
-"""The names of the private CA's issuers, by role (services/issuers/house_ca.py)."""
+"""The names of the private CA's issuers, by role (services/private_ca/builtin_ca.py)."""
 _HOUSE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with -house-ca
 WITH_BINDING = frozenset(CAS[name] for name in ("zerossl", "google", "sslcom", "actalis"))
 """Those that require an external account binding, as far as is known without asking them."""

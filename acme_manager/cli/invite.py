@@ -13,23 +13,23 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.dialogue import Dialogue, talk
 from acme_manager.cli.goflags import read_or_exit, split_arguments
-from acme_manager.clock import SystemClock
+from acme_manager.cli.prompts import Dialogue, talk
 from acme_manager.config import dotenv
-from acme_manager.config.flag import flag
+from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load
 from acme_manager.config.model import Config
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.files import read_text
-from acme_manager.ring.join import Seed, SeedLookup, parse_seed
+from acme_manager.ring.seeds import Seed, SeedLookup, parse_seed
 from acme_manager.ring.settings import other_members
+from acme_manager.services.access.invitations import Invitations
 from acme_manager.services.audit.outbox import HostCommand, noted
-from acme_manager.services.invitations import Invitations
 from acme_manager.setup.files import InstallationFlags, write
 from acme_manager.setup.other_node import PORT, Bundle, OtherNode
 from acme_manager.setup.yaml_text import with_item
 from acme_manager.storage.vault import open_vault
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.files import read_text
 
 _MEMBERS = "ring_members"
 

@@ -12,10 +12,10 @@ import attrs
 import msgspec
 
 from acme_manager.cli import storage
-from acme_manager.cli.dialogue import Dialogue, prompt, talk
 from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.cli.init import start_service
-from acme_manager.config.flag import flag
+from acme_manager.cli.prompts import Dialogue, prompt, talk
+from acme_manager.config.flag_types import flag
 from acme_manager.config.load import load
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.errors import Conflict

@@ -10,14 +10,14 @@ from contextlib import AsyncExitStack
 import structlog
 from prometheus_client import CollectorRegistry
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import ACME, Config, Flags
-from acme_manager.domain.lookalikes import did_you_mean
+from acme_manager.domain.confusables import did_you_mean
 from acme_manager.errors import IssuerUnavailable, wrong_flag
 from acme_manager.services.audit.outbox import HostCommand, noted
-from acme_manager.services.storage import open_storage
+from acme_manager.services.runtime.storage import open_storage
 from acme_manager.storage.keys import ACCOUNT
-from acme_manager.structure import ending_after
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import ending_after
 
 _LIMIT = 120.0  # seconds
 
@@ -29,7 +29,7 @@ async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
     hosts use, and which certificates are being worked on.
     """
     from acme_manager.domain.cleanup import CleanupAction, Decision
-    from acme_manager.services.cleanup import CleanupReport, Secret, StorageSurvey, line_of, rules_of
+    from acme_manager.services.certificates.cleanup import CleanupReport, Secret, StorageSurvey, line_of, rules_of
 
     totals = CleanupReport(limit=0)
 
@@ -94,9 +94,9 @@ async def roll_over(config: Config, flags: Flags, name: str) -> None:
 async def send_test(config: Config, flags: Flags, name: str) -> None:
     """Send a receiver a test message, and print that it was accepted. Raises NotFound, MessageFailed, ConfigInvalid."""
     from acme_manager.dns.credentials import Secrets
-    from acme_manager.messengers.send import MessageFailed
+    from acme_manager.notifiers.send import MessageFailed
     from acme_manager.services.notifications.notifier import Notifier
-    from acme_manager.services.settings import Settings
+    from acme_manager.services.runtime.settings import Settings
 
     registry, secrets = CollectorRegistry(), Secrets()
     async with AsyncExitStack() as stack:

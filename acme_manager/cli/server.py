@@ -18,7 +18,6 @@ from pathlib import Path
 import structlog
 import trio
 
-from acme_manager import logs
 from acme_manager.build import version_block
 from acme_manager.cli.commands import read_command_line
 from acme_manager.cli.failure import may_be_hidden, report, wants_sentences
@@ -32,8 +31,9 @@ from acme_manager.config.document import read_document
 from acme_manager.config.load import Sources, load
 from acme_manager.config.model import Flags
 from acme_manager.errors import Complaint, ConfigInvalid, EmbeddedStorageUnusable
-from acme_manager.files import unreadable
-from acme_manager.systemd import Systemd
+from acme_manager.observability import logs
+from acme_manager.util.files import unreadable
+from acme_manager.util.systemd import Systemd
 
 PROGRAM = SERVER.name
 _FILES = 65_536  # that may be open, as in our systemd unit: each agent has a connection, and shells allow 1,024
@@ -198,7 +198,7 @@ def _check(flags: Flags, process: Mapping[str, str]) -> int:
         from acme_manager.api.tls_order import EXPOSED, REMEDY, is_exposed
         from acme_manager.cli.dns_commands import broken, unavailable
         from acme_manager.ring.settings import with_members
-        from acme_manager.services.storage_node import place_of
+        from acme_manager.services.runtime.storage_node import place_of
         from acme_manager.storage.embedded.program import find_binary
 
         networked = with_members(flags, config.common.ring_members)

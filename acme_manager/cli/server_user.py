@@ -17,7 +17,7 @@ from typing import BinaryIO, cast
 import structlog
 
 from acme_manager.config.model import Config
-from acme_manager.files import user_name
+from acme_manager.util.files import user_name
 
 _log = structlog.get_logger(__name__)
 _ROOT = 0

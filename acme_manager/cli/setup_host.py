@@ -17,18 +17,17 @@ import attrs
 import msgspec
 import trio
 
-from acme_manager.cli.dialogue import Dialogue, talk, yes_or_no
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.new_host import HostCode, is_served, use_code
+from acme_manager.agent.run import Runner, RunResult
 from acme_manager.cli.goflags import read_or_exit
 from acme_manager.cli.installed import InstalledPackage
-from acme_manager.client.flags import ClientFlags
-from acme_manager.client.new_host import HostCode, is_served, use_code
-from acme_manager.client.run import Runner, RunResult
-from acme_manager.clock import SystemClock
-from acme_manager.config.flag import flag
-from acme_manager.domain.installation import NGINX
+from acme_manager.cli.prompts import Dialogue, talk, yes_or_no
+from acme_manager.config.flag_types import flag
 from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.service_snippets import NGINX
 from acme_manager.errors import AcmeManagerError, Conflict, NotAuthenticated
-from acme_manager.metrics import new_registry
+from acme_manager.observability.metrics import new_registry
 from acme_manager.setup import certbot
 from acme_manager.setup.agent import CERT_FLAG, KEY_FLAG, AgentPlaces, KeptSetUp, SetUpFacts, kept, latest
 from acme_manager.setup.files import write
@@ -37,6 +36,7 @@ from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.setup.web_servers.apache import without_modules
 from acme_manager.setup.web_servers.change import UNLESS_STOPPED, Change, Edit, WebServer
 from acme_manager.setup.web_servers.key_types import KeyPolicy, algorithm_of, key_type_notes
+from acme_manager.util.clock import SystemClock
 
 _CODE = "ACME_MANAGER_CODE"
 _NONE = "none"

@@ -16,15 +16,15 @@ INTERRUPTED = 130  # what a shell reports for a program that SIGINT has ended
 
 def server() -> int:
     """Run `acme-manager-server`."""
-    return _start("server")
+    return _start("server", "acme_manager.cli.server")
 
 
 def client() -> int:
     """Run `acme-manager-client`."""
-    return _start("client")
+    return _start("client", "acme_manager.cli.agent")
 
 
-def _start(name: str) -> int:
+def _start(name: str, module: str) -> int:
     if sys.getfilesystemencoding() != "utf-8":
         # Neither output nor file names could have the names of certificates. Python chooses this once, at its start.
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 ourselves
@@ -37,7 +37,7 @@ def _start(name: str) -> int:
         else:
             gc.disable()  # scanning modules for garbage again and again would take a sixth of the agent's start
             import_plainly()
-            program = import_module(f"acme_manager.cli.{name}")
+            program = import_module(module)
             gc.freeze()
             gc.enable()
             code = int(program.main())

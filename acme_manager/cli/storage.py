@@ -11,30 +11,30 @@ from pathlib import Path
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.dialogue import beside, talk
 from acme_manager.cli.goflags import split_arguments
 from acme_manager.cli.installed import INSTALLED_SERVER
+from acme_manager.cli.prompts import beside, talk
 from acme_manager.cli.server_user import act_as_server, as_invoker, in_folder, open_named
 from acme_manager.cli.storage_status import StatusFlags, as_json, as_text
-from acme_manager.clock import SystemClock
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import Complaint, ConfigInvalid, Conflict, InvalidRequest, NotFound
-from acme_manager.files import replacement
-from acme_manager.pki_files import MAX_FILE_BYTES, Kind, PkiFile, to_pem
 from acme_manager.ports import Storage
 from acme_manager.ring.settings import name_of, with_members
 from acme_manager.services.audit.outbox import HostCommand, leave, noted, outbox_journal
-from acme_manager.services.issuers.house_ca import request_intermediate, use_intermediate
-from acme_manager.services.storage import run_for_command
-from acme_manager.services.storage_node import storage_node
+from acme_manager.services.private_ca.builtin_ca import request_intermediate, use_intermediate
+from acme_manager.services.runtime.storage import run_for_command
+from acme_manager.services.runtime.storage_node import storage_node
 from acme_manager.storage.embedded import administration
+from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.decisions import listed
 from acme_manager.storage.embedded.folder import StorageFolder, in_use, open_storage_folder, snapshot_name
-from acme_manager.storage.embedded.keeper import Keeper
 from acme_manager.storage.embedded.node import StorageNode
 from acme_manager.storage.errors import ErrorResponse, NoResponse
 from acme_manager.storage.vault import open_vault
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.files import replacement
+from acme_manager.util.pki_files import MAX_FILE_BYTES, Kind, PkiFile, to_pem
 
 PROGRAM = "acme-manager-server storage"
 _RESTORED = 60.0  # seconds

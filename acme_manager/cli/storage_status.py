@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from acme_manager.config.flag import flag
+from acme_manager.config.flag_types import flag
 from acme_manager.config.flags import Flags
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 
 import trio
 
-from acme_manager.client.config.model import CommonSection
-from acme_manager.client.flags import ClientFlags
-from acme_manager.client.run import Runner
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.run import Runner
 from acme_manager.errors import Rejected
-from acme_manager.proxies import is_loopback
+from acme_manager.net.proxy_config import is_loopback
 
 _SHELL = "/bin/sh"
 _PIN_DIGEST = re.compile(r"[A-Za-z0-9+/]{43}(?==)")

@@ -17,9 +17,9 @@ import attrs
 import yaml
 
 from acme_manager.config.readers import kind_of
-from acme_manager.domain.pasted import holds_private_key
+from acme_manager.domain.sanitize import holds_private_key
 from acme_manager.errors import Complaint, ConfigInvalid
-from acme_manager.files import in_utf8, unreadable
+from acme_manager.util.files import in_utf8, unreadable
 
 _QUOTED = r"('.'|'<[a-z ]+>')|'[^']+'|\"[^\"]{2,}\""  # first what YAML quotes of its own
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from acme_manager.files import read_text
+from acme_manager.util.files import read_text
 
 _BLANK = " \t\v\f\r\x85\xa0"
 _SKIPPED = re.compile(rf"(?:[{_BLANK}\n]|#[^\n]*)*")

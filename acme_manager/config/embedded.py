@@ -13,9 +13,9 @@ import attrs
 
 from acme_manager.config import readers
 from acme_manager.config.readers import Duration
-from acme_manager.domain.encoded import from_base64
-from acme_manager.domain.pasted import unwrapped
-from acme_manager.files import in_utf8, unreadable
+from acme_manager.domain.encoding import from_base64
+from acme_manager.domain.sanitize import unwrapped
+from acme_manager.util.files import in_utf8, unreadable
 
 VARIABLE = "ACME_MANAGER_STORAGE_SECRET"
 CREDENTIAL = "storage-secret"

@@ -15,8 +15,8 @@ from acme_manager.config import readers
 from acme_manager.config.model import DnsConfig, VaultConfig
 from acme_manager.config.readers import read_port, read_server
 from acme_manager.errors import Complaint
-from acme_manager.files import read_value
-from acme_manager.tls_files import ca_file_problem
+from acme_manager.net.tls_files import ca_file_problem
+from acme_manager.util.files import read_value
 
 _PREFIX = "ACME_MANAGER_DNS_"
 

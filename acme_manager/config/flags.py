@@ -7,7 +7,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.config.flag import Flag, FlagValue, flag, flag_group
+from acme_manager.config.flag_types import Flag, FlagValue, flag, flag_group
 from acme_manager.errors import wrong_flag
 
 PREFIX = "ring.memberlist."

@@ -34,13 +34,13 @@ from acme_manager.config.model import (
     VaultConfig,
     zone_name,
 )
-from acme_manager.config.objections import SERVICE, exposed, has_secrets, in_curly_quotes, objections, trusted_files
 from acme_manager.config.readers import certificates, kind_of
 from acme_manager.config.schema import Problem, structure, unknown_key
-from acme_manager.domain.encoded import from_base64
-from acme_manager.domain.lookalikes import did_you_mean
+from acme_manager.config.warnings import SERVICE, exposed, has_secrets, in_curly_quotes, objections, trusted_files
+from acme_manager.domain.confusables import did_you_mean
+from acme_manager.domain.encoding import from_base64
 from acme_manager.errors import Complaint, ConfigInvalid
-from acme_manager.files import unreadable
+from acme_manager.util.files import unreadable
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 

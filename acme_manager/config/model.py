@@ -37,12 +37,12 @@ from acme_manager.config.readers import (
     read_server,
 )
 from acme_manager.config.ui import UiConfig
-from acme_manager.domain.encoded import from_base64
+from acme_manager.domain.encoding import from_base64
 from acme_manager.domain.http_challenge import stored_name
-from acme_manager.domain.limits import Limits, preset_for
 from acme_manager.domain.names import bare_name, parse_identifier
+from acme_manager.domain.rate_limits import Limits, preset_for
 from acme_manager.errors import Complaint, InvalidRequest
-from acme_manager.retries import Pauses
+from acme_manager.util.backoff import Pauses
 
 # The secrets for writing DNS records, and the servers to query for them.
 AUTO = "auto"
@@ -221,7 +221,9 @@ class IssuerConfig:
     hmac: Annotated[str, readers.base64url] = attrs.field(default="", repr=False)
     dns_challenge: str = ""
     http_challenge: str = attrs.field(default="", converter=stored_name)
-    http_challenge_config: HttpStoreConfig | None = None  # docs/certificates/http-01.md; None if nothing needs to be configured
+    http_challenge_config: HttpStoreConfig | None = (
+        None  # docs/certificates/http-01.md; None if nothing needs to be configured
+    )
     overall_request_limit: Count = 0  # most requests per second to this CA; 0: as many as it takes
     certificate_timeout: Timeout = 30.0  # how long to wait for the certificate once the order is finalized
     unregister: bool = False
@@ -458,8 +460,8 @@ class Config:
     tls: TlsConfig = attrs.field(factory=TlsConfig)
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # process environment, then `.env`
     digest: str = attrs.field(default="", eq=False)  # SHA-256 of the file in hex, without the secret ID and API keys
-    objections: tuple[Complaint, ...] = attrs.field(default=(), eq=False)  # config/objections.py
-    exposed: tuple[Complaint, ...] = attrs.field(default=(), eq=False)  # config/objections.py
+    objections: tuple[Complaint, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
+    exposed: tuple[Complaint, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
 
     @property
     def contact(self) -> str:

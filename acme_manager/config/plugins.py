@@ -16,9 +16,9 @@ import attrs
 
 from acme_manager.config import readers
 from acme_manager.config.readers import Checksum, Filled
-from acme_manager.confined.program import LIMITS, ProgramRefused, open_program
-from acme_manager.confined.run import trouble
-from acme_manager.files import unreadable
+from acme_manager.sandbox.program import LIMITS, ProgramRefused, open_program
+from acme_manager.sandbox.run import trouble
+from acme_manager.util.files import unreadable
 
 DNS, HOOK = TYPES = ("dns", "hook")
 

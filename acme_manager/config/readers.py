@@ -14,12 +14,12 @@ from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 from acme_manager.domain.calendar import parse_span, parse_zone
-from acme_manager.domain.limits import Limit
-from acme_manager.domain.planning import parse_window
+from acme_manager.domain.rate_limits import Limit
+from acme_manager.domain.renewal_plan import parse_window
 from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
-from acme_manager.proxies import is_loopback
-from acme_manager.tls_files import ca_file_problem
+from acme_manager.net.proxy_config import is_loopback
+from acme_manager.net.tls_files import ca_file_problem
 
 Reader = Callable[[Any], Any]
 """Reads a value. A key that needs more than its type has one there: `Annotated[str, read_it]`."""
@@ -120,7 +120,7 @@ def path(value: Any) -> Path:
 
 
 def folder(value: Any) -> Path:
-    """Read the path of a folder. `~` is a home directory, unless there is a folder of that name: see objections.py."""
+    """Read the path of a folder. `~` is a home directory, unless there is a folder of that name: see warnings.py."""
     found = path(value)
     if str(found).startswith("~"):
         with suppress(OSError, RuntimeError):  # can't be read, or no such user

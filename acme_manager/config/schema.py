@@ -27,7 +27,7 @@ from acme_manager.config import embedded, http_stores, readers, ui
 from acme_manager.config.document import Steps
 from acme_manager.config.model import DNS_REMEDIES, NOT_IN_FILE, RECEIVER_REMEDIES, IssuerConfig, Receiver, VaultConfig
 from acme_manager.config.readers import Reader
-from acme_manager.domain.limits import PRESETS, Exempt, LimitKind, Limits
+from acme_manager.domain.rate_limits import PRESETS, Exempt, LimitKind, Limits
 from acme_manager.domain.session import OidcOwner
 
 T = TypeVar("T", bound=attrs.AttrsInstance)

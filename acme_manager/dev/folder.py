@@ -17,8 +17,8 @@ import attrs
 import msgspec
 
 from acme_manager.errors import AcmeManagerError, EmbeddedStorageFailed
-from acme_manager.files import Inside, replace_text
 from acme_manager.storage.embedded.folder import claimed
+from acme_manager.util.files import Inside, replace_text
 
 _STATE = "state.json"
 _LOCK = "lock"

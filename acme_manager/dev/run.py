@@ -27,7 +27,6 @@ import yaml
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager import logs
 from acme_manager.api.tls import of_files, peer_context
 from acme_manager.app import Running, serve
 from acme_manager.config.load import Sources, load
@@ -38,16 +37,17 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import EmbeddedStorageFailed
-from acme_manager.files import replace_text, replacement
-from acme_manager.pki_files import PkiFile, leaf_first
+from acme_manager.observability import logs
 from acme_manager.ports import Step
+from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.folder import DataMarker, StorageFolder, open_storage_folder
-from acme_manager.storage.embedded.keeper import Keeper
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import APPROLE, ENGINE, Additions, AppRole, StorageKeys, StorageNode, update
 from acme_manager.storage.embedded.supervisor import open_embedded
 from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
+from acme_manager.util.files import replace_text, replacement
+from acme_manager.util.pki_files import PkiFile, leaf_first
 
 _log = structlog.get_logger(__name__)
 

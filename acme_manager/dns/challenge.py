@@ -11,7 +11,7 @@ from base64 import b32encode
 import attrs
 import msgspec
 
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.errors import DnsFailed
 from acme_manager.ports import Challenge, Trace

@@ -37,7 +37,7 @@ from acme_manager.dns.wire import (
     zone_of,
 )
 from acme_manager.errors import DnsFailed
-from acme_manager.structure import ExpiringCache, together
+from acme_manager.util.concurrency import ExpiringCache, together
 
 _log = structlog.get_logger(__name__)
 

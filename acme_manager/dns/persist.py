@@ -20,7 +20,7 @@ from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.request import listed
 from acme_manager.errors import DnsFailed
 from acme_manager.ports import Challenge, Clock, Trace
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _LABEL = "_validation-persist"
 _AT_ONCE = 16

@@ -1,8 +1,8 @@
 """The DnsProvider port for an external program, the messages to and from it, and what each says about itself.
 
-The messages are those of version 1 in docs/reference/plugin-protocol.md. The arguments alone are enough for a plugin. They start
-with those of lego's `exec` programs, so that such a program works as a plugin without changes. Standard input has the
-same data as JSON.
+The messages are those of version 1 in docs/reference/plugin-protocol.md. The arguments alone are enough for a plugin.
+They start with those of lego's `exec` programs, so that such a program works as a plugin without changes. Standard
+input has the same data as JSON.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.propagation import Timing
 from acme_manager.dns.providers import PatientProvider, ProviderInfo, Source, Tier, is_too_fast
 from acme_manager.errors import LEADERS_LOG, DnsFailed
-from acme_manager.plugins import PluginFailed, PluginRunner, texts
-from acme_manager.structure import Bell, KeyedLocks, background, ending_after, together
+from acme_manager.plugin_runner import PluginFailed, PluginRunner, texts
+from acme_manager.util.concurrency import Bell, KeyedLocks, background, ending_after, together
 
 ZoneOf = Callable[[str], Awaitable[str]]
 """Returns the zone that a name is in. Raises DnsFailed."""

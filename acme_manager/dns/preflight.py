@@ -24,7 +24,7 @@ from acme_manager.domain.names import Identifier, missing_domain, parse_identifi
 from acme_manager.domain.request import Finding, merged
 from acme_manager.errors import DnsFailed
 from acme_manager.ports import Challenge, IssuerFacts
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _AT_ONCE = 16
 

@@ -15,8 +15,8 @@ from acme_manager.dns.challenge import ServerAnswer, TxtRecord
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.wire import UNSEEN, NoReply, Server, see, serials
 from acme_manager.errors import DnsFailed
-from acme_manager.retries import Pauses
-from acme_manager.structure import together
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import together
 
 _FIRST_PAUSE, _GROWTH = 0.05, 1.6  # short at first, because most servers show a record immediately
 _COMPLAINTS = 5

@@ -19,9 +19,9 @@ from acme_manager.config.model import Config
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.propagation import Timing
 from acme_manager.errors import Complaint, ConfigInvalid
-from acme_manager.files import read_value
 from acme_manager.ports import DnsProvider
 from acme_manager.shipped_plugin import WEB
+from acme_manager.util.files import read_value
 
 COMMON = ("_TTL", "_POLLING_INTERVAL", "_PROPAGATION_TIMEOUT", "_HTTP_TIMEOUT", "_SEQUENCE_INTERVAL")
 """The variables that nearly every provider has, each with the provider's prefix. They set times and are not secret."""

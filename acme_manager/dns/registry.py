@@ -42,9 +42,9 @@ from acme_manager.dns.providers import (
 from acme_manager.dns.rfc2136 import PREFIXES, Rfc2136, read_settings
 from acme_manager.dns.wire import Server
 from acme_manager.errors import Complaint, ConfigInvalid, DnsFailed, InvalidRequest
-from acme_manager.plugins import INTERPRETER, PluginRunner, plugin_file
+from acme_manager.plugin_runner import INTERPRETER, PluginRunner, plugin_file
 from acme_manager.shipped_plugin import SHIPPED, WEB, Shipped
-from acme_manager.structure import KeyedLocks
+from acme_manager.util.concurrency import KeyedLocks
 
 Factory = Callable[[str, Mapping[str, str], Lookup], PatientProvider]
 """Creates a provider from the name in the request and the variables. Raises ConfigInvalid."""

@@ -30,16 +30,16 @@ from dns.rdataclass import ANY, IN, NONE
 from dns.rdatatype import CNAME, SOA, TSIG, TXT
 from dns.tsig import HMAC_SHA1, HMAC_SHA224, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512, Key
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.address import split_server
-from acme_manager.connection_errors import reason
 from acme_manager.dns.challenge import enclosing
 from acme_manager.dns.propagation import Timing
 from acme_manager.dns.providers import ProviderVariables
 from acme_manager.dns.wire import KeptStreams, Server, Talk, referral, zone_of
-from acme_manager.domain.encoded import from_base64
+from acme_manager.domain.encoding import from_base64
 from acme_manager.errors import DnsFailed
-from acme_manager.structure import ExpiringCache, exactly
+from acme_manager.net.errors import reason
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import ExpiringCache, exactly
 
 ALGORITHMS = {
     HMAC_SHA1: "sha1",

@@ -21,8 +21,8 @@ from acme_manager.dns.propagation import Visibility
 from acme_manager.dns.providers import PatientProvider
 from acme_manager.dns.rfc2136 import PREFIXES
 from acme_manager.errors import DnsFailed, Rejected
-from acme_manager.retries import Pauses
-from acme_manager.structure import KeyedLocks, Turn, together
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import KeyedLocks, Turn, together
 
 if TYPE_CHECKING:
     from acme_manager.dns.solver import DnsSolvers

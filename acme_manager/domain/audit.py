@@ -15,7 +15,7 @@ import attrs
 import msgspec
 
 from acme_manager.domain.names import searchable
-from acme_manager.domain.pasted import without_private_keys
+from acme_manager.domain.sanitize import without_private_keys
 from acme_manager.domain.sizes import shortened
 
 SYSTEM = "system"  # the actor if nobody requested the action

@@ -1,4 +1,4 @@
-"""Budgets: what we can order at a CA without exceeding its rate limits (domain/limits.py).
+"""Budgets: what we can order at a CA without exceeding its rate limits (domain/rate_limits.py).
 
 Each bucket is stored as a single time: when it is full again.
 """
@@ -12,9 +12,9 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.limits import Exempt, Limit, LimitKind, Limits
+from acme_manager.domain.clock_skew import is_ahead, waits
 from acme_manager.domain.names import Identifier, registered_domain
-from acme_manager.domain.noted import is_ahead, waits
+from acme_manager.domain.rate_limits import Exempt, Limit, LimitKind, Limits
 from acme_manager.errors import Problem
 
 # What a CA finds when it validates a name. It also uses `unauthorized` for an account that it does not trust.

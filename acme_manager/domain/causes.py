@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager import errors
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.planning import RenewalState, life_of, spread
+from acme_manager.domain.renewal_plan import RenewalState, life_of, spread
 from acme_manager.domain.sizes import shortened_but_links
 
 _LONGEST = 500  # characters of an error that every node keeps, without its link

@@ -20,8 +20,8 @@ from msgspec.structs import fields, force_setattr, replace
 
 from acme_manager.domain.http_challenge import stored_name
 from acme_manager.domain.names import Identifier, bare_name, bare_names, is_plain, parse_identifier, parse_san
-from acme_manager.domain.pasted import csr_as_sent, holds_private_key, without_private_keys
 from acme_manager.domain.patterns import ending_of, matches, outside
+from acme_manager.domain.sanitize import csr_as_sent, holds_private_key, without_private_keys
 from acme_manager.domain.sizes import CSR, LABELS, NAMES, NAMES_TEXT, text
 from acme_manager.errors import InvalidRequest
 

@@ -10,7 +10,7 @@ from importlib.resources import files
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.installation import SetupStep
+from acme_manager.domain.service_snippets import SetupStep
 
 _EXAMPLE_NAME = "www.example.com"
 _CRON_DIRECTORY = "/etc/cron.d/"  # in these files, an unescaped % ends the command

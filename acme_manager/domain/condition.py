@@ -1,6 +1,6 @@
 """The condition of a certificate: a code, a sentence for people, what helps, and the facts that it is based on.
 
-The rules are in judging.py.
+The rules are in condition_rules.py.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.planning import NOTHING_KNOWN, Life, RenewalPlan, RenewalState, client_late
-from acme_manager.domain.report import HostUse
+from acme_manager.domain.host_report import HostUse
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Life, RenewalPlan, RenewalState, client_late
 from acme_manager.domain.runbook import link_to
 
 # For what takes time: an order, and hosts that check only now and then; see ConditionFacts.grace.

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import attrs
 from cryptography import x509
 
-from acme_manager.domain.house_ca import REVOKED
+from acme_manager.domain.private_ca import REVOKED
 
 
 class CrlSigner(NamedTuple):

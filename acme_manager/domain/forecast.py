@@ -17,7 +17,7 @@ import msgspec
 
 from acme_manager.domain.budget import KEPT_FOR_PEOPLE
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.limits import Limit
+from acme_manager.domain.rate_limits import Limit
 
 NEVER = math.inf
 HORIZON = 90 * 86400.0
@@ -120,7 +120,7 @@ NOTHING = Forecast(at=0.0)
 def order_times(terms: Sequence[Term], limit: Limit, full: float, begin: float) -> Iterator[tuple[float, float, int]]:
     """Yield for each order its time, when visitors see an error because it is late (or NEVER), and its term's number.
 
-    The most urgent comes first, as in services/agenda.py, and each is due again some time later: so this
+    The most urgent comes first, as in services/runtime/queues.py, and each is due again some time later: so this
     never ends. `full` is when nothing of the limit is used any more, and the CA takes no orders before `begin`.
     """
     interval, lag = limit.interval.total_seconds(), limit.lag.total_seconds()

@@ -28,12 +28,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes, PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.clock_skew import SKEW
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.names import SPIFFE, Identifier, IdentifierType, as_stored, parse_identifier
-from acme_manager.domain.noted import SKEW
 from acme_manager.domain.sizes import shortened
 from acme_manager.errors import InvalidRequest
-from acme_manager.pki_files import Kind, PkiFile
+from acme_manager.util.pki_files import Kind, PkiFile
 
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.planning import MAX_LIFETIME_DAYS, life_of
+from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS, life_of
 from acme_manager.domain.times import from_milliseconds
 
 # An order takes time, and clocks differ: a certificate that is this much shorter than requested is as requested.

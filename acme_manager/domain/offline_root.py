@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from acme_manager.domain.crl_bundle import Crl, parse_crl_bundle
-from acme_manager.domain.house_ca import REVOKED, authorities
+from acme_manager.domain.private_ca import REVOKED, authorities
 from acme_manager.errors import InvalidRequest
 
 E = TypeVar("E", bound=x509.ExtensionType)

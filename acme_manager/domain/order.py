@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.errors import Problem
-from acme_manager.retries import Pauses
+from acme_manager.util.backoff import Pauses
 
 _FIRST_LOOK = 0.01  # seconds
 PAUSES = Pauses(0.1, 5.0, growth=1.5)

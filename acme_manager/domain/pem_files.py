@@ -13,8 +13,8 @@ import msgspec
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from acme_manager.files import in_utf8
-from acme_manager.pki_files import Kind, PkiFile, PkiFileError
+from acme_manager.util.files import in_utf8
+from acme_manager.util.pki_files import Kind, PkiFile, PkiFileError
 
 ODD_EXTENSIONS = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)  # what they raise is no ValueError
 _HOST = re.compile(r"\S+\.\S+")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from acme_manager.domain.certificate import NOBODY
-from acme_manager.domain.lookalikes import did_you_mean, did_you_mean_domain
+from acme_manager.domain.confusables import did_you_mean, did_you_mean_domain
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.patterns import escaped, matches, outside
 from acme_manager.domain.request import listed

@@ -19,8 +19,8 @@ from typing import Any
 import attrs
 
 from acme_manager.domain.certificate import NOBODY, Access
-from acme_manager.domain.encoded import b64
-from acme_manager.domain.pasted import unwrapped
+from acme_manager.domain.encoding import b64
+from acme_manager.domain.sanitize import unwrapped
 from acme_manager.domain.times import (
     format_time,
     from_milliseconds,
@@ -83,7 +83,7 @@ class Token:
 
     `certificates` are the keys of those that a host's token was made for: it reaches them whatever they are changed to,
     and no others. Earlier releases go by the names and issuers that they had, and drop the keys from what they write;
-    services/access/host_codes.py finds them again.
+    services/access/enrollment.py finds them again.
 
     `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
     creating the install command that a host enrolled with.

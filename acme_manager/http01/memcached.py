@@ -12,7 +12,7 @@ from acme_manager.config.address import join_host_port
 from acme_manager.config.http_stores import Server, parse_server
 from acme_manager.errors import ChallengeFailed
 from acme_manager.http01.store import WELL_KNOWN, Store, missing
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _EXPIRY = 86400  # seconds; leftovers expire automatically, but not before the longest order ends
 _PATIENCE = 5.0  # seconds per server

@@ -18,12 +18,12 @@ import trio
 from typing_extensions import override
 
 from acme_manager.config.http_stores import AWS_REGION, S3Config
-from acme_manager.connections import Connections
 from acme_manager.errors import ChallengeFailed
-from acme_manager.files import read_value
 from acme_manager.http01.store import WELL_KNOWN, Store
+from acme_manager.net.pool import Connections
+from acme_manager.net.tls import FollowedTrust, client_tls
 from acme_manager.ports import Clock
-from acme_manager.trust import FollowedTrust, client_tls
+from acme_manager.util.files import read_value
 
 _PATIENCE = 10.0  # seconds to connect, and for each read and write
 _LONGEST_ERROR = 300

@@ -11,9 +11,9 @@ import attrs
 from typing_extensions import override
 
 from acme_manager.errors import ChallengeFailed
-from acme_manager.files import why_not_written
 from acme_manager.http01.store import WELL_KNOWN, Store, missing
-from acme_manager.structure import in_folder
+from acme_manager.util.concurrency import in_folder
+from acme_manager.util.files import why_not_written
 
 _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC

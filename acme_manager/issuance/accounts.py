@@ -14,8 +14,8 @@ import trio
 from acme import messages
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.encoded import object_in
-from acme_manager.domain.limits import known_ca
+from acme_manager.domain.encoding import object_in
+from acme_manager.domain.rate_limits import known_ca
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import (
     IN_FILE,
@@ -32,7 +32,7 @@ from acme_manager.issuance.client import AcmeClient
 from acme_manager.issuance.documents import CaBroken, read_identities
 from acme_manager.issuance.jws import Account, AccountKey, bind_external_account
 from acme_manager.issuance.transport import CaResponse
-from acme_manager.structure import Turn
+from acme_manager.util.concurrency import Turn
 
 _log = structlog.get_logger(__name__)
 

@@ -18,16 +18,16 @@ from josepy.errors import DeserializationError
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import Common, IssuerConfig
 from acme_manager.domain.causes import paused_names
-from acme_manager.domain.encoded import object_in
+from acme_manager.domain.encoding import object_in
 from acme_manager.errors import IN_FILE, AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.issuance.documents import error_for, read_problem
 from acme_manager.issuance.jws import Account
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.transport import CaResponse, CaTransport, CaUnreachable, open_transport
-from acme_manager.retries import Pauses
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.clock import SystemClock
 
 P = ParamSpec("P")
 T = TypeVar("T")

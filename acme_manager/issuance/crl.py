@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.connections import Connections, body_of, new_request, parse_url
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.issuance.transport import HEADERS, TIMEOUT, tls_context, unreachable
+from acme_manager.net.pool import Connections, body_of, new_request, parse_url
 
 LARGEST = 64 * 1024 * 1024
 _PATIENCE = 300.0  # seconds for all of it

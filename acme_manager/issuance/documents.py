@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.encoded import from_json
+from acme_manager.domain.encoding import from_json
 from acme_manager.domain.keys import read_csr
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.domain.sizes import shortened_but_links

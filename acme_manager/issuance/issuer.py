@@ -19,22 +19,22 @@ from typing_extensions import override
 
 from acme_manager.config.model import Common, Config, IssuerConfig
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import read_private_key, split_chain
 from acme_manager.domain.order import CaOrder
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, IssuanceFailed, OrderLost
 from acme_manager.issuance.account_store import AccountFiles, AccountOrigin, AccountPlace, AccountStore
 from acme_manager.issuance.accounts import Accounts
+from acme_manager.issuance.base import PacedIssuer
 from acme_manager.issuance.client import AcmeClient, RetryRules
 from acme_manager.issuance.documents import CaBroken, missing_issuer, read_identities, read_profiles, read_renewal_info
 from acme_manager.issuance.jws import Account, AccountKey
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.paced import PacedIssuer
 from acme_manager.issuance.steps import OrderSteps
 from acme_manager.issuance.transport import VARIABLES, is_root, open_transport
 from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)

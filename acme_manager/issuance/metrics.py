@@ -7,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from acme_manager.metrics import from_zero
+from acme_manager.observability.metrics import from_zero
 
 _OUTCOMES = ("issued", "failed", "rate_limited", "unavailable", "cancelled")
 

@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.chain import describe_chain
-from acme_manager.domain.house_ca import is_root
 from acme_manager.domain.keys import asks_for_client_auth, read_csr
-from acme_manager.domain.planning import MAX_LIFETIME_DAYS
+from acme_manager.domain.private_ca import is_root
+from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.validation import check_csr_for_private_ca, validate_certificate
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
 from acme_manager.issuance.pki_engine import Engine

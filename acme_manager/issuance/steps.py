@@ -15,11 +15,11 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import asks_for_client_auth, certificate_id
-from acme_manager.domain.limits import ClientAuth, known_ca
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.order import AcmeStatus, CaOrder, GiveUp, next_step, seen
+from acme_manager.domain.rate_limits import ClientAuth, known_ca
 from acme_manager.domain.times import rfc3339
 from acme_manager.domain.validation import validate_certificate
 from acme_manager.errors import (
@@ -55,7 +55,7 @@ from acme_manager.issuance.documents import (
 from acme_manager.issuance.jws import Account
 from acme_manager.issuance.transport import CaResponse
 from acme_manager.ports import Challenge, Clock, IssuedChain, OrderRequest
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 

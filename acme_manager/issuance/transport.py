@@ -18,21 +18,22 @@ import structlog
 import trio
 from cryptography import x509
 
-from acme_manager import __version__, proxies
+from acme_manager import __version__
 from acme_manager.config import readers
 from acme_manager.config.model import Common, IssuerConfig
-from acme_manager.connection_errors import causes, distrust, page_in, remedy_for
-from acme_manager.connections import Connections, body_of, new_request, parse_url
-from acme_manager.domain.limits import Speed, speed_for
+from acme_manager.domain.rate_limits import Speed, speed_for
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import IN_FILE, Complaint, ConfigInvalid, IssuanceFailed, IssuerUnavailable
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.pace import MOST_CONNECTIONS, Pace, connections
+from acme_manager.issuance.rate_limiter import MOST_CONNECTIONS, Pace, connections
+from acme_manager.net import proxy_config
+from acme_manager.net.errors import causes, distrust, page_in, remedy_for
+from acme_manager.net.pool import Connections, body_of, new_request, parse_url
+from acme_manager.net.proxy_config import ProxyUnusable, is_loopback
+from acme_manager.net.tls import FollowedTrust, alike, client_tls
+from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file
 from acme_manager.ports import Clock
-from acme_manager.proxies import ProxyUnusable, is_loopback
-from acme_manager.structure import Turn
-from acme_manager.tls_files import UnusableTlsFile, load_ca_file
-from acme_manager.trust import FollowedTrust, alike, client_tls
+from acme_manager.util.concurrency import Turn
 
 _log = structlog.get_logger(__name__)
 
@@ -267,7 +268,7 @@ async def open_transport(
         yield CaTransport(opened, config, metrics, clock, debug=common.http_client_debug)
 
 
-VARIABLES = ("LEGO_CA_CERTIFICATES", "LEGO_CA_SYSTEM_CERT_POOL", "LEGO_CA_SERVER_NAME", *proxies.VARIABLES)
+VARIABLES = ("LEGO_CA_CERTIFICATES", "LEGO_CA_SYSTEM_CERT_POOL", "LEGO_CA_SERVER_NAME", *proxy_config.VARIABLES)
 """All environment variables that affect a connection to a CA."""
 
 

@@ -17,8 +17,8 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.keys import read_private_key, spki
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import DirectoryUnavailable, IssuanceFailed, StorageUnavailable
+from acme_manager.issuance.base import PacedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
-from acme_manager.issuance.paced import PacedIssuer
 from acme_manager.issuance.pki_engine import Engine, PrivateCa, format_serial
 from acme_manager.issuance.pki_signing import PkiSigner
 from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo, Trust

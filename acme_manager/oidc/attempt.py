@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.errors import LoginFailed
 
 _LONGEST = 200

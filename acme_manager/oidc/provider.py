@@ -18,11 +18,13 @@ from joserfc.jwk import KeySet
 
 from acme_manager import __version__
 from acme_manager.config.ui import OidcConfig
-from acme_manager.connection_errors import causes, distrust, page_in, reason, remedy_for
-from acme_manager.connections import Connections, body_of
-from acme_manager.domain.encoded import object_in
+from acme_manager.domain.encoding import object_in
 from acme_manager.domain.session import Identity
 from acme_manager.errors import LoginFailed, ProviderUnavailable
+from acme_manager.net.errors import causes, distrust, page_in, reason, remedy_for
+from acme_manager.net.pool import Connections, body_of
+from acme_manager.net.tls import client_tls
+from acme_manager.net.tls_files import load_ca_file
 from acme_manager.oidc.attempt import said
 from acme_manager.oidc.id_token import (
     BASIC,
@@ -37,8 +39,6 @@ from acme_manager.oidc.id_token import (
     signed_claims,
 )
 from acme_manager.ports import Clock
-from acme_manager.tls_files import load_ca_file
-from acme_manager.trust import client_tls
 
 _log = structlog.get_logger(__name__)
 

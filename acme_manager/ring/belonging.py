@@ -13,12 +13,12 @@ import structlog
 import trio
 
 from acme_manager.ring.identity import Mark
-from acme_manager.ring.join import Seed
 from acme_manager.ring.protocol.meta import ClusterOrigin, origin_of, split_untrusted, with_origin
+from acme_manager.ring.seeds import Seed
 from acme_manager.ring.types import Address, Member, MemberStatus, StartPushPull
 
 if TYPE_CHECKING:
-    from acme_manager.ring.cluster import Ring
+    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.errors import NotLeader, StorageUnavailable, Unavailable, WrongStorage
-from acme_manager.retries import Told
 from acme_manager.ring.election import messages as ballots
 from acme_manager.ring.election.fence import Candidate, Fence
 from acme_manager.ring.election.leadership import HANDING_OVER, Leadership
@@ -27,10 +26,11 @@ from acme_manager.ring.election.messages import (
     WriteFence,
     Written,
 )
-from acme_manager.structure import Alarm
+from acme_manager.util.backoff import Told
+from acme_manager.util.concurrency import Alarm
 
 if TYPE_CHECKING:
-    from acme_manager.ring.cluster import Ring
+    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from acme_manager.metrics import PREFIX
+from acme_manager.observability.metrics import PREFIX
 from acme_manager.ports import Cluster
 
 _RING = "acme-manager"  # the value of the label `name`

@@ -13,7 +13,6 @@ import structlog
 import trio
 
 from acme_manager.errors import InvalidRequest, Unavailable
-from acme_manager.retries import Pauses
 from acme_manager.ring.shared_map.entries import (
     ENTRIES,
     MAX_VALUE,
@@ -28,10 +27,11 @@ from acme_manager.ring.shared_map.entries import (
 from acme_manager.ring.shared_map.store import Changed, ReplicatedMap, Watchers
 from acme_manager.ring.shared_map.sync import REPLY, REQUEST, SUMMARY, Request, Sync, answer, summary
 from acme_manager.ring.types import BadPacket, Member, PayloadKind
-from acme_manager.structure import Bell
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import Bell
 
 if TYPE_CHECKING:
-    from acme_manager.ring.cluster import Ring
+    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 

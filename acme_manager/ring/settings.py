@@ -14,12 +14,12 @@ import msgspec
 from acme_manager.config.flags import MEMBERLIST_FLAGS, PREFIX, Flags
 from acme_manager.config.model import PLAINTEXT, Config
 from acme_manager.domain import formats
-from acme_manager.domain.encoded import from_base64
+from acme_manager.domain.encoding import from_base64
 from acme_manager.errors import wrong_flag, wrong_setting
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.election.leases import LeaseConfig
-from acme_manager.ring.join import Seed, SeedLookup, guesses, parse_seed, seeds_of
 from acme_manager.ring.protocol.envelope import Envelope, Keyring
+from acme_manager.ring.seeds import Seed, SeedLookup, guesses, parse_seed, seeds_of
 from acme_manager.ring.types import Address
 
 _DEFAULTS = {flag.name.removeprefix(PREFIX): flag.default for flag in MEMBERLIST_FLAGS}

@@ -37,10 +37,10 @@ from acme_manager.ring.types import (
     StrangerMet,
     TellByStream,
 )
-from acme_manager.structure import Alarm, ExpiringCache
+from acme_manager.util.concurrency import Alarm, ExpiringCache
 
 if TYPE_CHECKING:
-    from acme_manager.ring.cluster import Ring
+    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 

@@ -16,18 +16,18 @@ import attrs
 import msgspec
 import yaml
 
-from acme_manager.client.config.load import load_client
-from acme_manager.client.config.model import CommonSection
+from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.model import CommonSection
 from acme_manager.config import dotenv
 from acme_manager.config.document import Steps
-from acme_manager.domain.installation import FOLDER, ServerKind, entry_lines, identity_in, paths_for
-from acme_manager.domain.pasted import unwrapped
+from acme_manager.domain.sanitize import unwrapped
+from acme_manager.domain.service_snippets import FOLDER, ServerKind, entry_lines, identity_in, paths_for
 from acme_manager.errors import Conflict, InvalidRequest
-from acme_manager.files import Inside, read_text, replace_text
-from acme_manager.proxies import proxy_for, variables_in
+from acme_manager.net.proxy_config import proxy_for, variables_in
 from acme_manager.setup.files import FLAGS, NOT_WRITABLE, with_variable, write
 from acme_manager.setup.web_servers.change import Edit, text_of
 from acme_manager.setup.yaml_text import with_block_item, with_item, with_value, without_key
+from acme_manager.util.files import Inside, read_text, replace_text
 
 _PLAIN = re.compile(r"[\w./*@:+-]+")
 _UNITS = [f"{one}/systemd/system/acme-manager-client.service" for one in ("usr/lib", "etc")]

@@ -14,11 +14,11 @@ import attrs
 
 from acme_manager.config import dotenv
 from acme_manager.config.address import parse_address
-from acme_manager.config.flag import FlagType, flag, flags_of
+from acme_manager.config.flag_types import FlagType, flag, flags_of
 from acme_manager.config.flags import Flags
 from acme_manager.errors import Complaint, ConfigInvalid, wrong_flag
-from acme_manager.files import read_text, replacement
 from acme_manager.setup.host_commands import SYSTEMD
+from acme_manager.util.files import read_text, replacement
 
 _CONFIG, _ENV = "config.yml", ".env"  # the defaults of -config-path and -env-config-path
 _PACKAGED = Path("/etc/acme-manager")  # made by the package; its unit reads the files there

@@ -9,7 +9,7 @@ from pathlib import Path
 from shutil import which
 
 from acme_manager.errors import AcmeManagerError
-from acme_manager.files import search_path
+from acme_manager.util.files import search_path
 
 SYSTEMD = Path("/run/systemd/system")
 """Is there where systemd runs."""

@@ -16,11 +16,11 @@ import msgspec
 
 from acme_manager.config import dotenv
 from acme_manager.config.document import read_document
-from acme_manager.config.objections import texts_in
-from acme_manager.domain.encoded import object_in
+from acme_manager.config.warnings import texts_in
+from acme_manager.domain.encoding import object_in
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, Unavailable
-from acme_manager.files import read_text
 from acme_manager.setup.files import Places, shared, write
+from acme_manager.util.files import read_text
 
 PORT = 8989
 _PATIENCE = 20.0

@@ -22,15 +22,15 @@ import trio
 from hvac.api.auth_methods import AppRole, Token
 
 from acme_manager.build import manual
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import Complaint, ConfigInvalid, StorageDenied, StorageLoginRefused, StorageUnavailable
-from acme_manager.files import replacement
 from acme_manager.storage.errors import ErrorResponse, Need, NoResponse, in_our_words, may_pass
 from acme_manager.storage.keys import clean_prefix
 from acme_manager.storage.metrics import StorageMetrics
 from acme_manager.storage.transport import VaultTransport
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.files import replacement
 
 _log = structlog.get_logger(__name__)
 

@@ -15,7 +15,7 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports import Clock, Storage
 from acme_manager.storage.keys import Kind
-from acme_manager.structure import ending_after, together
+from acme_manager.util.concurrency import ending_after, together
 
 _log = structlog.get_logger(__name__)
 

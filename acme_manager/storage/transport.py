@@ -23,12 +23,12 @@ import trio
 from hvac.adapters import Adapter
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.connection_errors import causes, distrust, remedy_for
-from acme_manager.connections import Connections, KeptConnections, body_of, new_request, parse_url
-from acme_manager.domain.encoded import from_json
+from acme_manager.domain.encoding import from_json
+from acme_manager.net.errors import causes, distrust, remedy_for
+from acme_manager.net.pool import Connections, KeptConnections, body_of, new_request, parse_url
+from acme_manager.net.tls import FollowedTrust, client_tls
 from acme_manager.storage.errors import ErrorResponse, NoResponse, whose
-from acme_manager.structure import Turn
-from acme_manager.trust import FollowedTrust, client_tls
+from acme_manager.util.concurrency import Turn
 
 Draft = Callable[[], httpx.Request]
 """A call of one of hvac's methods. Repeated for each attempt, because the token may have changed."""

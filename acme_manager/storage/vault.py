@@ -19,13 +19,12 @@ from hvac.api.secrets_engines import KvV2
 from prometheus_client import CollectorRegistry, Counter
 from typing_extensions import override
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import Config, VaultConfig
 from acme_manager.domain import formats
 from acme_manager.domain.runbook import runbook
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
-from acme_manager.metrics import from_zero
+from acme_manager.observability.metrics import from_zero
 from acme_manager.ports import Storage, Versioned, VersionInfo
 from acme_manager.storage.client import Answer, VaultClient
 from acme_manager.storage.errors import ErrorResponse, Need, in_our_words, is_limited, too_large, whose
@@ -42,7 +41,8 @@ from acme_manager.storage.login import KnownCredentials, Login
 from acme_manager.storage.metrics import StorageMetrics
 from acme_manager.storage.pki import PkiEngine
 from acme_manager.storage.transport import Draft, VaultTransport
-from acme_manager.structure import background, sort_gently, together
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import background, sort_gently, together
 
 _log = structlog.get_logger(__name__)
 

@@ -17,9 +17,9 @@ from acme_manager.domain.titles import of_certificate
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.certificate import DELETION
+from acme_manager.web.filters import moment
 from acme_manager.web.page import csv_mark, page, page_or_json, queried_number, reader_zone, told, wants_json
 from acme_manager.web.viewer import find_overseer, find_viewer
-from acme_manager.web.words import moment
 
 routes = Blueprint("ui_audit", __name__, url_prefix="/ui")
 

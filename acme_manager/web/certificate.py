@@ -14,14 +14,14 @@ from urllib.parse import quote
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.answers import answer
 from acme_manager.api.request import current_request, note_fetch, services
+from acme_manager.api.responses import answer
 from acme_manager.domain.audit import AuditSearch, safe_text
 from acme_manager.domain.certificate import FURTHER, Certificate, CertificateId, StoredCertificate, certificate_to_json
 from acme_manager.domain.chain import Link, Parts, file_name, pkcs12_of
 from acme_manager.domain.condition import STALE, Tone, attempt_from_json
+from acme_manager.domain.condition_rules import failed_request
 from acme_manager.domain.http_challenge import display_name
-from acme_manager.domain.judging import failed_request
 from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.times import milliseconds, span
 from acme_manager.domain.titles import of_certificate, title_of
@@ -40,16 +40,16 @@ from acme_manager.services.activity.attempts import DELETED, FAILED, INTERRUPTED
 from acme_manager.services.catalogue.views import CatalogueEntry, Timeline
 from acme_manager.services.certificates.versions import CertificateVersion, distinct
 from acme_manager.storage.records import in_time
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 from acme_manager.web.approvals import rows_for, visible_queue
 from acme_manager.web.certificate_changes import certificate_at, existing, id_of, note, request_again
 from acme_manager.web.certificates import effective_challenge
+from acme_manager.web.filters import moment
 from acme_manager.web.forms import Form, form_page, submitted
 from acme_manager.web.guides import guides
 from acme_manager.web.host_access import chain_is_client_only, server_endpoint
 from acme_manager.web.page import go_to, page, wait_for_copy, wants_json
 from acme_manager.web.viewer import Viewer, find_viewer
-from acme_manager.web.words import moment
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 

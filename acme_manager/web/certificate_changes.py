@@ -31,14 +31,14 @@ from acme_manager.domain.certificate import (
     certificate_to_json,
 )
 from acme_manager.domain.condition import Remedy
+from acme_manager.domain.confusables import mistyped
 from acme_manager.domain.disclosure import key_of
 from acme_manager.domain.go_json import encode
 from acme_manager.domain.http_challenge import display_name
-from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import bare_names, parse_identifier, unicode_name
-from acme_manager.domain.pasted import csr_as_sent
-from acme_manager.domain.planning import life_of
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.request import Finding, parse_reason
+from acme_manager.domain.sanitize import csr_as_sent
 from acme_manager.domain.session import owner_complaint
 from acme_manager.domain.titles import address, of_certificate, title_of
 from acme_manager.domain.token import Scope

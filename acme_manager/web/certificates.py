@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 from werkzeug.datastructures import MultiDict
 
-from acme_manager.api.answers import answer_lines
 from acme_manager.api.listing import read_lines
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer_lines
 from acme_manager.domain.certificate import FIELDS, FURTHER, Certificate
 from acme_manager.domain.condition import CODES
 from acme_manager.domain.go_json import Line, extend
@@ -26,11 +26,11 @@ from acme_manager.services.catalogue.row import SORT_KEYS, TRAITS, WEAKNESSES
 from acme_manager.services.catalogue.views import CatalogueEntry, CatalogueQuery
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.web.approvals import visible_queue
+from acme_manager.web.bulk_operations import quoted
+from acme_manager.web.filters import by_label, moment
 from acme_manager.web.login import set_cookie
-from acme_manager.web.operations import quoted
 from acme_manager.web.page import csv_file, page, wants_json
 from acme_manager.web.viewer import Viewer, find_viewer
-from acme_manager.web.words import by_label, moment
 
 routes = Blueprint("ui_certificates", __name__, url_prefix="/ui")
 
@@ -181,7 +181,7 @@ def filters_of(args: MultiDict[str, str]) -> dict[str, Any]:
 
 
 def selection_of(query: CatalogueQuery) -> Mapping[str, Sequence[str]] | None:
-    """Return a query as an operation's selector (domain/operation.py); None if it is empty or can't be expressed."""
+    """Return a query as the selector of a bulk operation, or None if the query is empty or cannot be expressed."""
     unsaid = (query.q, query.conditions, query.traits.keys() - _SELECTED.keys(), query.weakness)
     if any(unsaid) or (query.expiring, query.expires, query.reported) != (None, None, None):
         return None

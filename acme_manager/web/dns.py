@@ -26,8 +26,8 @@ from acme_manager.domain.condition import Remedy
 from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.names import bare_name, parse_identifier, zone_of
 from acme_manager.errors import AcmeManagerError, InvalidRequest
-from acme_manager.services.health import PluginFacts
-from acme_manager.services.problems.grouping import CaseGroup, grouped
+from acme_manager.services.alerts.grouping import CaseGroup, grouped
+from acme_manager.services.health.checks import PluginFacts
 from acme_manager.web.certificates import effective_challenge
 from acme_manager.web.forms import PATIENCE, Form, on_leader_if_any, submitted
 from acme_manager.web.page import page, page_or_json

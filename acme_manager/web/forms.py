@@ -20,9 +20,9 @@ import trio
 from quart import Blueprint, Response, g
 
 from acme_manager.api.forward import serve_on_leader
-from acme_manager.api.observe import recorded_as
+from acme_manager.api.middleware import recorded_as
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.pasted import without_private_keys
+from acme_manager.domain.sanitize import without_private_keys
 from acme_manager.domain.titles import address
 from acme_manager.errors import (
     AcmeManagerError,
@@ -40,7 +40,7 @@ from acme_manager.errors import (
     Unavailable,
     raise_if_any,
 )
-from acme_manager.structure import aside
+from acme_manager.util.concurrency import aside
 from acme_manager.web.templates import BEGUN
 from acme_manager.web.viewer import Viewer, find_viewer
 

@@ -14,7 +14,7 @@ from markupsafe import Markup
 
 from acme_manager.domain.certificate import Certificate, is_own
 from acme_manager.domain.chain import file_name
-from acme_manager.domain.installation import (
+from acme_manager.domain.service_snippets import (
     APACHE,
     CADDY,
     CLIENT_CERT_FILE,

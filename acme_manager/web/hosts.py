@@ -21,32 +21,32 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager import __version__
-from acme_manager.api.answers import answer_list
-from acme_manager.api.observe import recorded_as
+from acme_manager.api.middleware import recorded_as
 from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer_list
 from acme_manager.api.tokens import revoke_noted
 from acme_manager.build import how_to_add, is_older_version
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import Tone
-from acme_manager.domain.installation import FOLDER, entry_of, identity_in
+from acme_manager.domain.host_report import Installed
 from acme_manager.domain.names import searchable
-from acme_manager.domain.report import Installed
-from acme_manager.domain.searching import Words, fits, words_in
+from acme_manager.domain.search import Words, fits, words_in
+from acme_manager.domain.service_snippets import FOLDER, entry_of, identity_in
 from acme_manager.domain.times import from_milliseconds, span
 from acme_manager.domain.titles import title_of
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.services.access.host_codes import host_of, is_from
+from acme_manager.services.access.enrollment import host_of, is_from
 from acme_manager.services.access.tokens import mark
 from acme_manager.services.activity.host_reports import QUIET
+from acme_manager.services.alerts.grouping import SILENT
 from acme_manager.services.catalogue.hosts import Host
-from acme_manager.services.problems.grouping import SILENT
+from acme_manager.web.filters import USES
 from acme_manager.web.forms import Form, form_page, read_form, submitted
 from acme_manager.web.host_access import server_endpoint
 from acme_manager.web.install_scripts import install_command, unattended, upgrade_command
 from acme_manager.web.page import ROWS, go_to, page, part_of, wants_json
 from acme_manager.web.viewer import Viewer, find_viewer
-from acme_manager.web.words import USES
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 

@@ -15,10 +15,10 @@ from quart import Blueprint, Response
 from acme_manager.api.hosts import find_invitation
 from acme_manager.api.openapi import Text, describe
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.installation import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
 from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
 from acme_manager.errors import AcmeManagerError, InvalidRequest
-from acme_manager.proxies import is_loopback
+from acme_manager.net.proxy_config import is_loopback
 from acme_manager.web.guides import ServerEndpoint
 from acme_manager.web.host_access import is_client_only, server_endpoint
 

@@ -20,7 +20,7 @@ import trio
 from prometheus_client import CollectorRegistry, Counter
 from quart import Blueprint, Response, current_app
 
-from acme_manager.api.observe import recorded_as
+from acme_manager.api.middleware import recorded_as
 from acme_manager.api.request import current_request, current_source, services
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.session import Session
@@ -28,7 +28,7 @@ from acme_manager.domain.throttle import Throttle
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import split_bearer
 from acme_manager.errors import AcmeManagerError, FormOutdated, LoginDenied, LoginFailed, NotAuthenticated, RateLimited
-from acme_manager.metrics import PREFIX, from_zero
+from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.oidc.attempt import LoginAttempt, code_in, new_attempt
 from acme_manager.web.forms import Form, check_form_token, on_leader_if_any, read_fields, submitted
 from acme_manager.web.page import go_to, page, server_address, under_tls

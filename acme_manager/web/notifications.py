@@ -9,7 +9,7 @@ from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, services
 from acme_manager.config.model import Receiver
-from acme_manager.domain.installation import SetupStep
+from acme_manager.domain.service_snippets import SetupStep
 from acme_manager.services.notifications.notifier import Sending
 from acme_manager.web.forms import PATIENCE, Form, on_leader_if_any, submitted
 from acme_manager.web.guides import Guide

@@ -13,9 +13,9 @@ import structlog
 import trio
 from quart import Response, current_app, g
 
-from acme_manager.api.answers import answer, in_parts
 from acme_manager.api.problem_kinds import kind_of
 from acme_manager.api.request import ApiRequest, current_request, services, without_credentials
+from acme_manager.api.responses import answer, in_parts
 from acme_manager.api.tls import Tls
 from acme_manager.domain.calendar import parse_zone
 from acme_manager.domain.certificate import CertificateId
@@ -31,8 +31,8 @@ from acme_manager.errors import (
     RateLimited,
     StillStarting,
 )
-from acme_manager.services.readiness import trouble_of
-from acme_manager.structure import leaves
+from acme_manager.services.health.readiness import trouble_of
+from acme_manager.util.concurrency import leaves
 from acme_manager.web.menu import help_for, menu_of
 from acme_manager.web.templates import SAID, render
 from acme_manager.web.viewer import Viewer, find_viewer

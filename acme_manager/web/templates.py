@@ -19,8 +19,8 @@ from quart import Blueprint, Response, abort
 from acme_manager import __version__
 from acme_manager.api.request import current_request
 from acme_manager.domain.sizes import shortened
-from acme_manager.structure import Checkpoints
-from acme_manager.web import words
+from acme_manager.util.concurrency import Checkpoints
+from acme_manager.web import filters
 
 # Control characters, and those that change the text's direction (Unicode TR 36, 3.2): they can disguise a name.
 _UNSEEN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]")
@@ -28,7 +28,7 @@ _UNSEEN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a
 _MARKED_UP = r"""
     (?<!\w)'[^'\n]*`[^'\n]*'(?!\w)  # somebody else's text, which stays as it is
     | `[^`\n]+`  # code
-    | \b\d{4}-\d\d-\d\d[ ]\d\d:\d\d[ ]UTC\b  # as in the reasons of plans (domain/planning.py)
+    | \b\d{4}-\d\d-\d\d[ ]\d\d:\d\d[ ]UTC\b  # as in the reasons of plans (domain/renewal_plan.py)
 """
 _IN_MESSAGES = re.compile(f"({_MARKED_UP})", re.VERBOSE)
 _WITH_LINKS = re.compile(rf"({_MARKED_UP} | https://\S*[\w/=-])", re.VERBOSE)
@@ -150,7 +150,7 @@ def _marked_up(part: str) -> str:
     if part.startswith("https:"):
         link = Markup('<a href="{}" rel="noopener noreferrer" target="_blank">{}</a>')
         return link.format(part, shortened(part, _LONGEST_LINK))
-    return part if part.startswith("'") else words.instant(part.removesuffix(" UTC"))
+    return part if part.startswith("'") else filters.instant(part.removesuffix(" UTC"))
 
 
 def _breakable(name: str) -> Markup:
@@ -176,8 +176,8 @@ _environment = Environment(
     extensions=[_Unindented],
     auto_reload=False,
 )
-_environment.globals.update(asset=asset_url, version=__version__, **words.GLOBALS)
-_environment.filters.update(breakable=_breakable, message=_message, **words.FILTERS)
+_environment.globals.update(asset=asset_url, version=__version__, **filters.GLOBALS)
+_environment.filters.update(breakable=_breakable, message=_message, **filters.FILTERS)
 
 
 async def render(template: str, context: dict[str, Any]) -> str:

@@ -18,20 +18,20 @@ from acme_manager.domain import formats
 from acme_manager.domain.certificate import Access, Certificate, CertificateId
 from acme_manager.domain.names import searchable
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.searching import Words, fits, words_in
+from acme_manager.domain.search import Words, fits, words_in
 from acme_manager.domain.titles import title_of
 from acme_manager.domain.token import NEVER, Scope, Token, end_of, last_valid_time, lifetime_of, with_maker
 from acme_manager.errors import InvalidRequest, TokenNotFound
-from acme_manager.services.access.host_codes import HOST_RENEWABLE_DAYS, host_of
+from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS, host_of
 from acme_manager.services.access.token_updates import ALL_FIELDS, params_of
 from acme_manager.services.access.tokens import mark, state
 from acme_manager.web.certificate_changes import existing
+from acme_manager.web.filters import moment
 from acme_manager.web.forms import Form, form_page, submitted
 from acme_manager.web.guides import Guide, guides
 from acme_manager.web.host_access import is_client_only, server_endpoint
 from acme_manager.web.page import go_to, page, page_or_json, part_of
 from acme_manager.web.viewer import Viewer, find_viewer
-from acme_manager.web.words import moment
 
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 

@@ -19,10 +19,11 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import Config
 from acme_manager.errors import AcmeManagerError, Complaint, ConfigInvalid
-from acme_manager.metrics import ExactCounter
+from acme_manager.observability.metrics import ExactCounter
+from acme_manager.observability.recent_warnings import memory
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.base import Base
-from acme_manager.services.settings import (
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.settings import (
     Follower,
     KnownReplacements,
     Reconfigurable,
@@ -32,8 +33,7 @@ from acme_manager.services.settings import (
     reconfigure,
 )
 from acme_manager.storage.vault import VaultStorage
-from acme_manager.structure import Bell
-from acme_manager.warned import memory
+from acme_manager.util.concurrency import Bell
 
 _log = structlog.get_logger(__name__)
 

@@ -12,12 +12,12 @@ import trio
 
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports import Cluster
-from acme_manager.services.base import Base
-from acme_manager.services.certificates.jobs import Jobs
-from acme_manager.services.duties import WorkerRuns
 from acme_manager.services.leader.reconciler import LeaderParts, Reconciler
-from acme_manager.services.state import State
-from acme_manager.structure import background
+from acme_manager.services.runtime.background_tasks import WorkerRuns
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.jobs import Jobs
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import background
 
 _log = structlog.get_logger(__name__)
 _PAUSE = 10.0  # seconds after a comparison that has failed

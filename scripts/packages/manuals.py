@@ -11,11 +11,11 @@ from pathlib import Path
 import attrs
 import msgspec
 
+from acme_manager.agent.flags import ClientFlags
 from acme_manager.cli.agent_commands import AGENT
 from acme_manager.cli.goflags import format_value, placeholder
 from acme_manager.cli.server_commands import SERVER
-from acme_manager.client.flags import ClientFlags
-from acme_manager.config.flag import Flag, FlagType, flags_of
+from acme_manager.config.flag_types import Flag, FlagType, flags_of
 from acme_manager.config.flags import Flags
 
 SHARE = Path(__file__).parents[2] / "config/share"

@@ -19,12 +19,12 @@ import trio
 from prometheus_client import CollectorRegistry
 
 import acme_manager
-from acme_manager import logs
-from acme_manager.client.config.model import Destination
-from acme_manager.client.destinations import DestinationProgram
-from acme_manager.clock import SystemClock
+from acme_manager.agent.config.model import Destination
+from acme_manager.agent.destinations import DestinationProgram
 from acme_manager.config.model import Plugin
-from acme_manager.plugins import INTERPRETER, PluginMetrics, PluginRunner, plugin_file
+from acme_manager.observability import logs
+from acme_manager.plugin_runner import INTERPRETER, PluginMetrics, PluginRunner, plugin_file
+from acme_manager.util.clock import SystemClock
 
 
 async def start(kind: str) -> None:

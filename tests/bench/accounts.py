@@ -18,10 +18,10 @@ import trio
 
 from acme_manager.acme_server.jws import thumbprint
 from acme_manager.acme_server.records import AcmeAccount
-from acme_manager.clock import SystemClock
 from acme_manager.domain.times import milliseconds
 from acme_manager.storage.keys import ACME_ACCOUNT
-from acme_manager.structure import together
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import together
 from tests.bench.acme_client import AcmeClient
 from tests.bench.figures import table
 from tests.bench.machine import cpu_of

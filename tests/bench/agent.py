@@ -46,7 +46,7 @@ async def bench_agent(rounds: int) -> None:
     """Print the figures. Raises BenchFailed."""
     say(f"agent: {_CERTIFICATES} certificates, a look every 10 s; {rounds} rounds")
     say(f"  load average before: {machine.load()}")
-    _importing("acme_manager.cli.client, acme_manager.storage.vault")  # compiles what has changed
+    _importing("acme_manager.cli.agent, acme_manager.storage.vault")  # compiles what has changed
     used: dict[str, list[Used]] = {_BARE: [], _PLAIN: [], _BACKED_UP: []}
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         folder = Path(name)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.bench import machine
 from tests.bench.figures import say, spread
 from tests.parts.cluster import Cluster, open_cluster

@@ -16,18 +16,18 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
 from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, quoted
-from acme_manager.domain.planning import RenewalState
-from acme_manager.domain.sighting import Sighting
+from acme_manager.domain.discovery import Sighting
+from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.base import Base
 from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery, corrected
+from acme_manager.services.discovery.inventory import Sightings
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.settings import Settings
-from acme_manager.services.sightings.sightings import Sightings
-from acme_manager.services.state import State
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.state import State
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.large_requests import Holds

@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from prometheus_client import Counter
 
 from acme_manager import app
-from acme_manager.clock import SystemClock
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Common, Config, Flags, IssuerConfig
 from acme_manager.domain.certificate import EVERYTHING, StoredCertificate, stored_to_json
@@ -34,11 +33,12 @@ from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, t
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
 from acme_manager.ports import Solver
 from acme_manager.ring.shared_map.store import TOMBSTONE_LIFE
-from acme_manager.services.base import NodeContext
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
+from acme_manager.services.runtime.dependencies import NodeContext
 from acme_manager.storage import keys
 from acme_manager.storage.vault import DeletionNotices
-from acme_manager.structure import Bell, Checkpoints, together
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import Bell, Checkpoints, together
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.bench.large_requests import Holds

@@ -16,7 +16,7 @@ import httpx
 import trio
 
 from acme_manager.ring.config import RingConfig
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.bench import machine
 from tests.bench.failover_steps import Recorder, Steps, steps_table
 from tests.bench.figures import say, spread, table

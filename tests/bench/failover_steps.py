@@ -10,8 +10,8 @@ from datetime import datetime
 import attrs
 import trio
 
-from acme_manager.clock import SystemClock
 from acme_manager.storage.keys import FENCE
+from acme_manager.util.clock import SystemClock
 from tests.bench.figures import spread, table
 from tests.bench.parts import BenchFailed
 from tests.parts.cluster import Cluster

@@ -18,9 +18,9 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.clock import SystemClock
 from acme_manager.domain.keys import certificate_id
-from acme_manager.structure import lone_error
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import lone_error
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.parts import BenchFailed, Wedged, names, open_parts, still_issues

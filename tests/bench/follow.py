@@ -24,12 +24,12 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.clock import SystemClock
 from acme_manager.domain.certificate import quoted
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_to_secret
 from acme_manager.storage.keys import token_key
-from acme_manager.structure import together
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import together
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of
 from tests.bench.parts import CHECKOUT, BenchFailed, kill

@@ -18,17 +18,17 @@ from typing import Any
 import structlog
 import trio
 
-from acme_manager.client.agent import follow
-from acme_manager.client.config.model import CommonSection
-from acme_manager.client.run import LastList
-from acme_manager.client.server.manager import Access, Manager, open_manager
-from acme_manager.client.server.report import Reporter
-from acme_manager.clock import SystemClock
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.daemon import follow
+from acme_manager.agent.run import LastList
+from acme_manager.agent.server.client import Access, Manager, open_manager
+from acme_manager.agent.server.report import Reporter
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import AcmeManagerError
-from acme_manager.structure import Bell
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import Bell
 
 _AGAIN, _MOST = 5.0, 300.0  # seconds until the next run of an agent that has found no server; doubled each time
 

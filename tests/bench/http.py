@@ -11,8 +11,8 @@ import h11
 import httpx
 import trio
 
-from acme_manager.connections import KeptConnections, body_of
-from acme_manager.http1 import END, read_head, write_head
+from acme_manager.net.http1 import END, read_head, write_head
+from acme_manager.net.pool import KeptConnections, body_of
 from tests.bench.figures import ratio, say, spread, table
 from tests.parts.tls import client_context, server_context
 

@@ -23,13 +23,13 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.app import Running
-from acme_manager.clock import SystemClock
 from acme_manager.domain.certificate import Certificate, StoredCertificate, stored_to_json
-from acme_manager.domain.planning import RenewalState, Suggestion, renewal_date
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion, renewal_date
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports import Step, Versioned
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
+from acme_manager.util.clock import SystemClock
 from tests.bench.event_loop import Store, nodes
 from tests.bench.figures import say
 from tests.bench.ring_start import memory_of

@@ -11,10 +11,10 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.planning import RenewalState, draw, parse_window
+from acme_manager.domain.renewal_plan import RenewalState, draw, parse_window
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.unit.services.renewing import open_renewing

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 import trio
 
-from acme_manager.ring.cluster import Ring
+from acme_manager.ring.node import Ring
 from acme_manager.ring.shared_map.entries import ENTRIES, encode, parse_untrusted
 from acme_manager.ring.shared_map.store import ReplicatedMap
 from acme_manager.ring.shared_map.sync import MAX_ENTRIES

@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.parts import BenchFailed

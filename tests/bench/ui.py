@@ -21,7 +21,7 @@ import httpx
 import trio
 from playwright.sync_api import Browser, sync_playwright
 
-from acme_manager.structure import lone_error
+from acme_manager.util.concurrency import lone_error
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.bench.parts import BenchFailed

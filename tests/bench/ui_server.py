@@ -18,9 +18,9 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.budget import WantedOrder
+from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.operation import Operation, OperationKind, Selector
-from acme_manager.domain.planning import RenewalState, renewal_date
+from acme_manager.domain.renewal_plan import RenewalState, renewal_date
 from acme_manager.domain.times import format_time, milliseconds, parse_time, rfc3339
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.activity.attempts import PREFIX

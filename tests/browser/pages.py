@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 import attrs
 import httpx
 
-from acme_manager.domain.sighting import facts_of
+from acme_manager.domain.discovery import facts_of
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
 from tests.unit.domain.test_pem_files import made, pem

@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
-from acme_manager.domain.planning import RenewalState
+from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_time
 from acme_manager.errors import IssuanceFailed
 from acme_manager.web.templates import SAID

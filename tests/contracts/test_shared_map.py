@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from acme_manager.errors import NotFound
-from acme_manager.ring.cluster import Ring, open_ring
+from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.replica import orphans
 from acme_manager.ring.settings import RingAddress, RingSettings
 from tests.fakes.fences import MemoryFence

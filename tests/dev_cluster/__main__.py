@@ -14,7 +14,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from acme_manager.structure import lone_error
+from acme_manager.util.concurrency import lone_error
 from tests.bench.figures import say
 from tests.dev_cluster.looks import describe, look_at_all
 from tests.parts.cluster import Cluster, open_cluster

@@ -9,7 +9,7 @@ import trio
 
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.ports import IssuedChain, Issuer, OrderRequest, PlacedOrder, Solver, Step
-from acme_manager.services.orders.at_ca import OrderAtCa
+from acme_manager.services.orders.driver import OrderAtCa
 
 CERTIFICATE_TIMEOUT = 30.0  # seconds
 _STATUS = {Step.VALIDATED: "ready", Step.FINALIZED: "processing"}

@@ -99,7 +99,11 @@ async def test_a_restore_can_be_tried_while_the_cluster_goes_on_and_the_copy_ord
         copy = node_in(folder, f"127.0.0.1:{free_port()}", alone, name="copy")
         copy.use(second)
         copy.token = node.token
-        (block,) = (one for one in blocks("docs/operations/backup.md") if (one.heading, one.run) == ("Trying a restore", "tested"))
+        (block,) = (
+            one
+            for one in blocks("docs/operations/backup.md")
+            if (one.heading, one.run) == ("Trying a restore", "tested")
+        )
         call("sh", "-ec", f"cd {folder}; {block.text}")
         await run(copy, ["restore", str(file), f"-backup.identity-file={key}"])
         try:

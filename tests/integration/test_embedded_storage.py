@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.cli.backup import back_up, restore
 from acme_manager.config.load import load
 from acme_manager.config.model import Config, Flags
-from acme_manager.services.storage import open_storage
+from acme_manager.services.runtime.storage import open_storage
 from tests.integration.dev.processes import children, until_gone
 from tests.integration.site import RECORDS, ZONES
 from tests.parts.bind import bind

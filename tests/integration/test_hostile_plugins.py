@@ -16,7 +16,7 @@ from tests.fakes.plugins import plugin
 from tests.integration.site import Site, eventually, open_site
 from tests.parts.cluster import stop_gracefully
 from tests.parts.node import AS_ADMINISTRATOR
-from tests.unit.confined.programs import runs
+from tests.unit.sandbox.programs import runs
 
 HOSTILE = {
     # Ignores SIGTERM, has children in other sessions that hold its pipes, closes its input.

@@ -15,9 +15,9 @@ from prometheus_client import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from acme_manager.client.metrics import ClientMetrics
-from acme_manager.clock import SystemClock
-from acme_manager.metrics import new_registry
+from acme_manager.agent.metrics import ClientMetrics
+from acme_manager.observability.metrics import new_registry
+from acme_manager.util.clock import SystemClock
 from tests.integration.site import eventually, open_site
 
 ROOT = Path(__file__).parents[2]

@@ -20,10 +20,10 @@ import trio
 import yaml
 from markdown_it import MarkdownIt
 
+from acme_manager.domain.alerts import OVER, Message
 from acme_manager.domain.condition import Tone
-from acme_manager.domain.notices import OVER, Message
-from acme_manager.messengers import send
-from acme_manager.messengers.send import MessageFailed, send_by_apprise, send_webhook
+from acme_manager.notifiers import send
+from acme_manager.notifiers.send import MessageFailed, send_by_apprise, send_webhook
 from acme_manager.web.notifications import ADDRESSES
 from tests.parts import tls
 from tests.parts.faults import Reply, Request, faulty_server
@@ -31,7 +31,7 @@ from tests.parts.mailbox import SECRET, mailbox
 from tests.parts.preloaded import preloaded
 from tests.parts.services import services
 from tests.parts.tls import server_files
-from tests.unit.test_proxied import ask, company
+from tests.unit.net.test_proxy_transport import ask, company
 
 CONFIG = {
     "issuer": {"test": {"ca_dir_url": "https://127.0.0.1:1/dir"}},
@@ -50,7 +50,7 @@ CONFIG = {
 @pytest.fixture(scope="module", autouse=True)
 def quick_starts_of_apprise(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Have it loaded once. The command, which the first test runs, starts the program as it is."""
-    loaded = "import acme_manager.messengers.apprise_program, apprise; apprise.Apprise.instantiate('json://localhost')"
+    loaded = "import acme_manager.notifiers.apprise_program, apprise; apprise.Apprise.instantiate('json://localhost')"
     with (
         preloaded(tmp_path_factory.mktemp("apprise"), send._PROGRAM, loaded) as program,
         pytest.MonkeyPatch.context() as patched,

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from acme_manager.agent.flags import ClientFlags
 from acme_manager.cli.failure import CONFIGURATION
 from acme_manager.cli.goflags import read_or_exit, split_arguments
-from acme_manager.client.flags import ClientFlags
 from acme_manager.config.model import Flags
-from acme_manager.systemd import Systemd
+from acme_manager.util.systemd import Systemd
 from acme_manager.workers import process
 
 ROOT = Path(__file__).parents[2]

@@ -17,9 +17,9 @@ from acme_manager.domain.budget import (
     time_for,
     wait,
 )
-from acme_manager.domain.limits import Exempt, Limit, LimitKind, Limits
+from acme_manager.domain.clock_skew import SKEW
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.noted import SKEW
+from acme_manager.domain.rate_limits import Exempt, Limit, LimitKind, Limits
 from tests.fakes.limits import TokenBucket
 
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)

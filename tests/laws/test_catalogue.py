@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import EVERYTHING, Access
 from acme_manager.domain.condition import Code
-from acme_manager.domain.report import Installed
+from acme_manager.domain.host_report import Installed
 from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery

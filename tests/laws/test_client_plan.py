@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.client.comparing import DEFAULT_KEY_TYPE
-from acme_manager.client.config.model import ClientConfig, CommonSection, Format, KeyRenewal, WantedCertificate
-from acme_manager.client.planning import (
+from acme_manager.agent.config.model import ClientConfig, CommonSection, Format, KeyRenewal, WantedCertificate
+from acme_manager.agent.diff import DEFAULT_KEY_TYPE
+from acme_manager.agent.planning import (
     FileState,
     Neighbour,
     NeighbourState,
@@ -20,7 +20,7 @@ from acme_manager.client.planning import (
     Unknown,
     plan,
 )
-from acme_manager.client.record.record import (
+from acme_manager.agent.state.model import (
     After,
     Delivery,
     Imported,

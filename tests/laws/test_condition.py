@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acme_manager.domain.condition import CODES, TONES, Attempt, Code, Condition, ConditionFacts, Remedy
-from acme_manager.domain.judging import condition
-from acme_manager.domain.planning import Life, RenewalPlan, RenewalState
-from acme_manager.domain.report import HostUse
+from acme_manager.domain.condition_rules import condition
+from acme_manager.domain.host_report import HostUse
+from acme_manager.domain.renewal_plan import Life, RenewalPlan, RenewalState
 from acme_manager.services.catalogue.views import timeline
 from tests.laws.strategies import instants
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.budget import KEPT_FOR_PEOPLE
 from acme_manager.domain.forecast import HORIZON, NEVER, Forecast, Outage, Term, has_room, order_times
-from acme_manager.domain.limits import Limit
+from acme_manager.domain.rate_limits import Limit
 
 DAY = 86400.0
 ENDS = st.one_of(st.just(NEVER), st.floats(-5 * DAY, 100 * DAY))  # of what has to work; seen from now, which is 0

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acme_manager.cli.goflags import UsageError, format_value, parse
-from acme_manager.config.flag import Flag, FlagType, FlagValue, flags_of
+from acme_manager.config.flag_types import Flag, FlagType, FlagValue, flags_of
 from acme_manager.config.model import Flags
 
 FLAGS = flags_of(Flags)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.lookalikes import Namesakes, likeness, lookalikes
+from acme_manager.domain.confusables import Namesakes, likeness, lookalikes
 
 _NAMES = ("web", "Web", "WEB ", "shop", "Shop")
 _KEYS = (*(f"{owner}/{name}" for owner in ("eve", "bob") for name in _NAMES), "eve/le/web", "eve/le/Web")

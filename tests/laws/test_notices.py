@@ -7,8 +7,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
+from acme_manager.domain.alerts import Ledger, Message, Trouble, advance, arrived, attempted, due
 from acme_manager.domain.condition import Tone
-from acme_manager.domain.notices import Ledger, Message, Trouble, advance, arrived, attempted, due
 
 _PATIENCE = 900.0
 _TROUBLES = {"x": Trouble(key="x", tone=Tone.BAD, title="It is broken")}

@@ -12,9 +12,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Certificate, quoted
-from acme_manager.domain.limits import Limit
-from acme_manager.domain.operation import (
+from acme_manager.domain.bulk_operation import (
     Failure,
     Operation,
     OperationKind,
@@ -25,7 +23,9 @@ from acme_manager.domain.operation import (
     issued_at,
     wanted_early,
 )
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.certificate import Certificate, quoted
+from acme_manager.domain.rate_limits import Limit
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.request import Reason
 from acme_manager.domain.sizes import SELECTION_TEXT
 from acme_manager.domain.times import format_time

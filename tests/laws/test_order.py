@@ -20,7 +20,7 @@ from acme_manager.domain.order import (
     pause,
     seen,
 )
-from acme_manager.issuance.pace import Pace
+from acme_manager.issuance.rate_limiter import Pace
 
 times = st.floats(0, 1e9)
 orders = st.builds(

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from acme_manager.domain.calendar import Calendar
 from acme_manager.domain.causes import backoff
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.planning import (
+from acme_manager.domain.renewal_plan import (
     Policy,
     RenewalState,
     Suggestion,

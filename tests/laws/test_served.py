@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.certificate import EVERYTHING, Certificate
 from acme_manager.domain.condition import Code, Tone
-from acme_manager.domain.planning import life_of
-from acme_manager.domain.report import Installed, Served
+from acme_manager.domain.host_report import Installed, Served
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.times import rfc3339
+from acme_manager.services.alerts.grouping import host_troubles
 from acme_manager.services.catalogue.hosts import Hosts
-from acme_manager.services.problems.grouping import host_troubles
 from acme_manager.services.renewal.plans import Plans
 from tests.unit.services.cataloguing import DAY, NOW, Shelf, certificate, open_shelf
 

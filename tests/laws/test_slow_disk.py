@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.ring.election.leases import LeaseConfig
-from acme_manager.storage.embedded.durations import ANSWER, PULSE, SILENCE, VOUCHED, WRITE
+from acme_manager.storage.embedded.timeouts import ANSWER, PULSE, SILENCE, VOUCHED, WRITE
 
 
 def test_a_disk_that_goes_on_in_time_costs_no_leader() -> None:

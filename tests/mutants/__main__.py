@@ -35,8 +35,8 @@ def laws(core: str) -> Sequence[str]:
 CORES = {
     "domain": Core(["domain"], ["tests/unit/domain", *laws("domain")]),
     "client": Core(
-        ["client/comparing.py", "client/planning.py", "client/record"],
-        ["tests/laws/test_client_plan.py", "tests/unit/client"],
+        ["agent/diff.py", "agent/planning.py", "client/record"],
+        ["tests/laws/test_client_plan.py", "tests/unit/agent"],
     ),
     "election": Core(["ring/election"], ["tests/unit/ring", "tests/simulation/cluster"]),
     "orders": Core(

@@ -15,11 +15,11 @@ import trio
 import yaml
 from prometheus_client import CollectorRegistry
 
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.metrics import ClientMetrics
+from acme_manager.agent.run import Runner, RunResult
 from acme_manager.cli.goflags import read_or_exit
-from acme_manager.client.flags import ClientFlags
-from acme_manager.client.metrics import ClientMetrics
-from acme_manager.client.run import Runner, RunResult
-from acme_manager.clock import SystemClock
+from acme_manager.util.clock import SystemClock
 from tests.parts.program import Program, new_folder
 from tests.parts.zygote import OurProgram, completed
 

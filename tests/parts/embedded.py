@@ -18,9 +18,9 @@ import yaml
 
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.config.model import VaultConfig
+from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.administration import read_state
 from acme_manager.storage.embedded.decisions import RaftServer
-from acme_manager.storage.embedded.keeper import Keeper
 from acme_manager.storage.errors import ErrorResponse, NoResponse
 from tests.parts.cluster import ring_flags
 from tests.parts.go_clock import set_clock

@@ -19,9 +19,9 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.connections import KeptConnections, body_of, parse_url
-from acme_manager.http1 import END
-from acme_manager.structure import background
+from acme_manager.net.http1 import END
+from acme_manager.net.pool import KeptConnections, body_of, parse_url
+from acme_manager.util.concurrency import background
 from tests.parts import tls
 from tests.parts.place import here
 from tests.parts.program import LOOPBACK, PATIENCE

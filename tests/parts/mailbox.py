@@ -16,8 +16,8 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.messengers.send import signature
-from acme_manager.structure import background
+from acme_manager.notifiers.send import signature
+from acme_manager.util.concurrency import background
 from tests.parts.faults import HungUp, Reply, Request, faulty_server
 from tests.parts.program import LOOPBACK
 from tests.parts.tls import server_context

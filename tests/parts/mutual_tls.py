@@ -26,10 +26,10 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.client.run import OK
-from acme_manager.domain.house_ca import REVOKED
+from acme_manager.agent.run import OK
 from acme_manager.domain.keys import KeyType, PrivateKey, key_to_pem, make_csr, make_key
 from acme_manager.domain.names import parse_identifier
+from acme_manager.domain.private_ca import REVOKED
 from tests.parts.agent import Agent, agent_of
 from tests.parts.embedded import Embedded, open_embedded_cluster
 from tests.parts.nginx import nginx

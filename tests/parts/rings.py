@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 import attrs
 import trio
 
-from acme_manager.ring.cluster import Ring, open_ring
-from acme_manager.ring.join import Seed, SeedLookup
+from acme_manager.ring.node import Ring, open_ring
+from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.ring.types import Address

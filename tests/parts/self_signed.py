@@ -10,8 +10,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.clock import SystemClock
 from acme_manager.domain.keys import common_name, key_to_pem, make_key, parse_key_type
+from acme_manager.util.clock import SystemClock
 
 
 @cache

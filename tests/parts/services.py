@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.parts import tls
 from tests.parts.faults import Answering, FaultProxy, converse
 from tests.parts.program import LOOPBACK

@@ -18,7 +18,7 @@ from acme_manager.domain.certificate import Certificate, StoredCertificate, cert
 from acme_manager.domain.keys import fingerprint
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.storage.keys import PICTURE, certificate_key
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
 
 OWNERS = 40

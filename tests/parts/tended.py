@@ -12,10 +12,10 @@ import attrs
 import trio
 from cryptography import x509
 
-from acme_manager.client.config.model import CommonSection
-from acme_manager.client.files.layout import Paths, paths_of
-from acme_manager.clock import SystemClock
-from acme_manager.structure import background
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.files.layout import Paths, paths_of
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import background
 from tests.parts.agent import Agent
 from tests.parts.program import LOOPBACK
 

@@ -23,8 +23,8 @@ from typing import IO
 import attrs
 import trio
 
-from acme_manager.confined.run import become_subreaper
 from acme_manager.errors import ConfigInvalid
+from acme_manager.sandbox.run import become_subreaper
 from tests.parts.place import call_libc
 from tests.parts.program import Process, Program
 
@@ -182,13 +182,13 @@ def main(control: socket.socket) -> int:
     from cryptography.hazmat.backends import openssl  # noqa: F401, PLC0415 and josepy that for its first key
 
     from acme_manager import app  # noqa: F401, PLC0415 the server imports it when it needs it
-    from acme_manager.cli import client, server  # noqa: PLC0415 the test run needs none of it
-    from acme_manager.client import run  # noqa: F401, PLC0415 like the app
-    from acme_manager.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
+    from acme_manager.agent import run  # noqa: F401, PLC0415 like the app
+    from acme_manager.cli import agent, server  # noqa: PLC0415 the test run needs none of it
     from acme_manager.config.load import load  # noqa: PLC0415 like the clock
     from acme_manager.dev.run import serve_dev  # noqa: F401, PLC0415
+    from acme_manager.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
 
-    programs = {"server": server.main, "client": client.main}
+    programs = {"server": server.main, "client": agent.main}
     with suppress(ConfigInvalid):
         load(_ROOT / "config/example.yml", {})  # makes the functions that read each section
     gc.collect()

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from acme_manager.config.model import Common
-from acme_manager.domain.limits import FEW_ORDERS, Speed, speed_for
+from acme_manager.domain.rate_limits import FEW_ORDERS, Speed, speed_for
 from acme_manager.issuance.client import RetryRules
-from acme_manager.issuance.pace import OrdersAtOnce, Pace, connections
-from acme_manager.retries import Pauses
+from acme_manager.issuance.rate_limiter import OrdersAtOnce, Pace, connections
+from acme_manager.util.backoff import Pauses
 from tests.fakes.limits import Gate
 
 STEPS = (0.0, 0.0, 2.0, 1.0, 0.1, 0.1, 0.0)  # seconds before each request of an order: DNS, the CA's validation, polls

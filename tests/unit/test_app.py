@@ -10,7 +10,7 @@ import trio.testing
 
 from acme_manager import app
 from acme_manager.config.model import Common, Config, Flags, VaultConfig
-from acme_manager.services.base import NodeContext
+from acme_manager.services.runtime.dependencies import NodeContext
 
 CONFIG = Config(
     common=Common(),

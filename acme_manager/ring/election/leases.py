@@ -16,7 +16,7 @@ def majority(voters: int) -> int:
 class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Durations in seconds; the properties are derived from `lease`.
 
-    Those for storage also depend on how long a slow disk is waited for (storage/embedded/durations.py).
+    Those for storage also depend on how long a slow disk is waited for (storage/embedded/timeouts.py).
     """
 
     lease: float = 3.0  # how long a voter keeps its promise, from when it *received* a request that names no time

@@ -16,7 +16,6 @@ from typing import Any
 import attrs
 import msgspec
 
-from acme_manager.retries import Pauses
 from acme_manager.ring.config import RingConfig
 from acme_manager.ring.members.rules import MemberRules, mismatch
 from acme_manager.ring.members.state import LIVE, MembershipState
@@ -35,6 +34,7 @@ from acme_manager.ring.protocol.messages import (
     encode,
 )
 from acme_manager.ring.types import Address, Delivered, Effect, Member, MemberStatus, PingStream, StartPushPull
+from acme_manager.util.backoff import Pauses
 
 
 class Incompatible(Exception):

@@ -29,7 +29,7 @@ import structlog
 
 from acme_manager.errors import NotLeader
 from acme_manager.ring.shared_map.entries import BUCKETS, ZERO, Digest, Entry, Stamp, bucket_of, is_fact
-from acme_manager.structure import included
+from acme_manager.util.concurrency import included
 
 TOMBSTONE_LIFE = 24 * 3600.0  # seconds; how long a node may be away and still learn what was deleted
 _log = structlog.get_logger(__name__)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 
+from acme_manager.domain.alerts import Trouble
 from acme_manager.domain.approval import ApprovalRequest, Status
 from acme_manager.domain.condition import Tone
-from acme_manager.domain.notices import Trouble
 from acme_manager.domain.request import listed
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.services.access.approvals import Approvals

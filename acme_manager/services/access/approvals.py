@@ -30,8 +30,8 @@ from acme_manager.errors import (
 )
 from acme_manager.services.access.approval_store import ApprovalStore
 from acme_manager.services.access.teams import Teams
-from acme_manager.services.base import Base
-from acme_manager.structure import Bell
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.util.concurrency import Bell
 
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied

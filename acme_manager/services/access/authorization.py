@@ -24,7 +24,7 @@ from acme_manager.domain.restrictions import allows_issuer, check_token_restrict
 from acme_manager.domain.token import Token, maker_of
 from acme_manager.errors import NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.base import Base
+from acme_manager.services.runtime.dependencies import Base
 
 _TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams page"
 

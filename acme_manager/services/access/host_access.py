@@ -9,9 +9,9 @@ import attrs
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.token import Scope, Token, has_expired
 from acme_manager.errors import NotFound
-from acme_manager.services.access.host_codes import HostCodes, host_of
+from acme_manager.services.access.enrollment import HostCodes, host_of
 from acme_manager.services.activity.host_reports import HostReport, Reports
-from acme_manager.services.base import Base
+from acme_manager.services.runtime.dependencies import Base
 
 
 @attrs.frozen(kw_only=True)

@@ -25,8 +25,8 @@ import trio
 from cryptography.fernet import Fernet, InvalidToken
 
 from acme_manager.config.model import ApiKey
+from acme_manager.domain.clock_skew import is_ahead
 from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.noted import is_ahead
 from acme_manager.domain.session import (
     LoginRights,
     OidcOwner,
@@ -52,14 +52,14 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.files import replace_text
-from acme_manager.retries import Told
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.base import Base
-from acme_manager.services.shared import Entries, Fact
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.tables import Entries, Fact
 from acme_manager.storage import keys
 from acme_manager.storage.records import in_time, read_or_make
-from acme_manager.structure import Bell, together
+from acme_manager.util.backoff import Told
+from acme_manager.util.concurrency import Bell, together
+from acme_manager.util.files import replace_text
 
 _log = structlog.get_logger(__name__)
 

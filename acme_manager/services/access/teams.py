@@ -17,8 +17,8 @@ from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.team import Team
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import Owners
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.checks import Complaints
+from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
 

@@ -17,7 +17,7 @@ import trio
 from acme_manager.domain.token import Token, token_from_json, token_to_secret
 from acme_manager.errors import InvalidRequest, OutcomeUnknown, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports import Storage
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
 from acme_manager.storage import keys
 
 _log = structlog.get_logger(__name__)

@@ -22,9 +22,9 @@ from acme_manager.domain import formats
 from acme_manager.domain.certificate import OWNER, RESERVED, Certificate
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.names import bare_patterns
-from acme_manager.domain.pasted import unwrapped
 from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern
 from acme_manager.domain.request import TokenParams
+from acme_manager.domain.sanitize import unwrapped
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.times import milliseconds, parse_go_duration, parse_prometheus_duration
 from acme_manager.domain.token import (
@@ -53,10 +53,10 @@ from acme_manager.services.access.token_lifetime import allowed_days, check_life
 from acme_manager.services.access.token_updates import ALL_FIELDS, with_current_values
 from acme_manager.services.access.token_writer import TokenWriter, places_of
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.checks import Complaints
+from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
-from acme_manager.structure import KeyedLocks, aside, together
+from acme_manager.util.concurrency import KeyedLocks, aside, together
 
 _log = structlog.get_logger(__name__)
 
@@ -199,7 +199,7 @@ class Tokens:
                 token,
                 domains=_joined(token.domains, names),
                 issuers=_joined(token.issuers, issuers),
-                # One of an earlier release goes by names until services/access/host_codes.py has looked at it.
+                # One of an earlier release goes by names until services/access/enrollment.py has looked at it.
                 certificates=_joined(token.certificates, (certificate.key,)) if token.certificates else (),
             )
             await self._writer.change(token, version)

@@ -23,13 +23,13 @@ from acme_manager.dns.solver import DnsObserver, DnsSolver
 from acme_manager.domain.causes import classify
 from acme_manager.domain.certificate import Certificate, CertificateId, certificate_to_json, without_pasted_keys
 from acme_manager.domain.condition import Attempt, attempt_from_json
-from acme_manager.domain.planning import life_of
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.sizes import shortened, shortened_but_links
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import LEADERS_LOG, AcmeManagerError, IssuanceFailed, Unavailable
 from acme_manager.ports import Clock, SharedMap, Solver, Step
-from acme_manager.services.shared import Entries, SharedTable
-from acme_manager.structure import Bell, Gently, included
+from acme_manager.services.state.tables import Entries, SharedTable
+from acme_manager.util.concurrency import Bell, Gently, included
 
 _log = structlog.get_logger(__name__)
 Listener = Callable[[CertificateId, Step], None]

@@ -27,9 +27,9 @@ from acme_manager.domain.times import milliseconds
 from acme_manager.errors import Unavailable
 from acme_manager.ports import Clock, SharedMap, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.shared import Entries
-from acme_manager.services.state import State
-from acme_manager.structure import Gently
+from acme_manager.services.state.state import State
+from acme_manager.services.state.tables import Entries
+from acme_manager.util.concurrency import Gently
 
 CREATED, RENEWED, REVOKED = EVENTS = ("created", "renewed", "revoked")
 

@@ -25,9 +25,9 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.ports import Clock, RingPort
-from acme_manager.services.shared import Entries, Fact
-from acme_manager.services.state import State
-from acme_manager.structure import Gently
+from acme_manager.services.state.state import State
+from acme_manager.services.state.tables import Entries, Fact
+from acme_manager.util.concurrency import Gently
 
 _log = structlog.get_logger(__name__)
 

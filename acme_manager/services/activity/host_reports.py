@@ -23,20 +23,20 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.domain.bulk_operation import plain_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.host_report import MAX_CRLS, HostUse, Installed, Report, check_report, report_to_json
 from acme_manager.domain.issued import others_in_use
-from acme_manager.domain.operation import plain_serial
-from acme_manager.domain.report import MAX_CRLS, HostUse, Installed, Report, check_report, report_to_json
 from acme_manager.domain.sizes import KEY
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, RecordTooLarge
 from acme_manager.ports import Clock, SharedMap
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.versions import RevokedSerials
-from acme_manager.services.shared import Entries
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.tables import Entries
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
-from acme_manager.structure import Gently, included, together
+from acme_manager.util.concurrency import Gently, included, together
 
 _log = structlog.get_logger(__name__)
 

@@ -18,11 +18,11 @@ from acme_manager.domain.certificate import Access, Certificate, compared_name, 
 from acme_manager.domain.times import parse_time
 from acme_manager.domain.token import NEVER, Token
 from acme_manager.ports import Clock, RingPort
-from acme_manager.services import watches
 from acme_manager.services.activity import fetches
+from acme_manager.services.health import monitors
 from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.state import State
-from acme_manager.structure import Gently, Waits
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import Gently, Waits
 
 CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, APPROVALS = TOPICS = (
     "certificates", "attempts", "operations", "tokens", "cluster", "issuers", "reports", "audit", "approvals",
@@ -132,7 +132,7 @@ class Signals:
 
     def _told_by_member(self, key: str, _value: bytes | None) -> None:
         # A state that a page has caught may be over at the next check.
-        if not key.endswith((f"/{fetches.FACT}", f"/{watches.CLOCK}")):
+        if not key.endswith((f"/{fetches.FACT}", f"/{monitors.CLOCK}")):
             self._note(CLUSTER, _EVERYBODY)
 
     def _below(self, prefix: str, topic: str) -> Callable[[str, bytes | None], None]:

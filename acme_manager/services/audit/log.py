@@ -34,13 +34,13 @@ from acme_manager.domain.audit import (
 )
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import AcmeManagerError, RecordTooLarge, Unavailable
-from acme_manager.metrics import PREFIX
-from acme_manager.retries import Pauses
+from acme_manager.observability.metrics import PREFIX
 from acme_manager.services.audit.outbox import AuditInbox, AuditJournal, AuditOutbox, LeftEntries, outbox_journal
 from acme_manager.services.audit.segments import AuditPage, AuditSegments, Verdict, search
-from acme_manager.services.base import Base
-from acme_manager.services.state import State
-from acme_manager.structure import Bell, ExpiringCache, background
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.state import State
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import Bell, ExpiringCache, background
 
 _log = structlog.get_logger(__name__)
 

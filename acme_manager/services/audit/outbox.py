@@ -24,7 +24,6 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.audit import AuditRecord, entries_of, entry_from_json, entry_to_json
 from acme_manager.domain.formats import RECORD_OWNER
@@ -33,7 +32,8 @@ from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.ports import Storage
 from acme_manager.storage import keys
 from acme_manager.storage.vault import open_vault
-from acme_manager.structure import Bell, leaves
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import Bell, leaves
 
 _log = structlog.get_logger(__name__)
 

@@ -23,7 +23,7 @@ from acme_manager.domain.audit import (
 from acme_manager.errors import InvalidRequest, StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.ports import Storage
 from acme_manager.storage import keys
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 

@@ -29,18 +29,18 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import Operation, OperationState
 from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.operation import Operation, OperationState
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import BackupInvalid, Conflict, StaleVersion, Unavailable
-from acme_manager.metrics import PREFIX
+from acme_manager.observability.metrics import PREFIX
 from acme_manager.ports import Storage
 from acme_manager.ring.fencing import StoredFence
 from acme_manager.ring.identity import StorageIdentity, identity_from_json
 from acme_manager.storage import keys
 from acme_manager.storage.keys import clean_prefix
 from acme_manager.storage.records import Records
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 

@@ -17,8 +17,8 @@ from pyrage import passphrase as protected
 from pyrage import ssh, x25519
 
 from acme_manager.errors import BackupInvalid, InvalidRequest
-from acme_manager.files import in_utf8
-from acme_manager.structure import lone_error
+from acme_manager.util.concurrency import lone_error
+from acme_manager.util.files import in_utf8
 
 Recipient = Any  # the classes have no common base
 Identity = Any

@@ -17,15 +17,13 @@ from msgspec.structs import replace
 from acme_manager.config.model import Config
 from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId, is_own
 from acme_manager.domain.condition import CODES, SHOWN_FOR, Code, ConditionFacts
+from acme_manager.domain.condition_rules import condition, failed_request
 from acme_manager.domain.forecast import NEVER, Kept
-from acme_manager.domain.judging import condition, failed_request
-from acme_manager.domain.planning import life_of
-from acme_manager.domain.report import HostUse
+from acme_manager.domain.host_report import HostUse
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.activity.attempts import REMOVED, open_attempts
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.agenda import Agenda, Backlog
-from acme_manager.services.base import Base
 from acme_manager.services.catalogue.row import SORT_KEYS, CatalogueRow, batches, in_order, make_row
 from acme_manager.services.catalogue.views import (
     CatalogueEntry,
@@ -44,8 +42,10 @@ from acme_manager.services.catalogue.views import (
     words_of,
 )
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.shared import Table
-from acme_manager.structure import Bell, Gently
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.queues import Agenda, Backlog
+from acme_manager.services.state.tables import Table
+from acme_manager.util.concurrency import Bell, Gently
 
 _log = structlog.get_logger(__name__)
 

@@ -24,7 +24,7 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.condition import ConditionFacts
 from acme_manager.domain.forecast import Forecast, Kept
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.planning import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, life_of, plan
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, life_of, plan
 from acme_manager.domain.times import parse_time
 from acme_manager.domain.token import NEVER
 from acme_manager.ports import Clock, Cluster
@@ -32,8 +32,8 @@ from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, RE
 from acme_manager.services.activity.host_reports import HostsState, Reports
 from acme_manager.services.catalogue.host_crls import crls_of
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.state import State
-from acme_manager.structure import Gently
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import Gently
 
 Series = Iterable[tuple[str, float | str]]  # (text of the labels, value)
 Counts = Mapping[tuple[str, ...], Mapping[str, int] | Count]  # of events, by labels

@@ -8,25 +8,25 @@ from datetime import datetime, timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.bulk_operation import plain_serial
 from acme_manager.domain.certificate import Access, Certificate, CertificateId
 from acme_manager.domain.condition import ConditionFacts, Tone
+from acme_manager.domain.host_report import Foreign, HostUse, Installed
 from acme_manager.domain.issued import serials_of
-from acme_manager.domain.operation import plain_serial
-from acme_manager.domain.planning import life_of
-from acme_manager.domain.report import Foreign, HostUse, Installed
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.runbook import runbook
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.titles import title_of
 from acme_manager.ports import Clock
-from acme_manager.services.activity.assembly import ActivityServices
 from acme_manager.services.activity.host_reports import HostReport, Reports
-from acme_manager.services.base import Base
+from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
 from acme_manager.services.catalogue.host_crls import HostCrl, crls_of, has_expiring_crl
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.state import State
-from acme_manager.structure import Gently
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import Gently
 
 
 class HostCertificate(msgspec.Struct, frozen=True, kw_only=True):

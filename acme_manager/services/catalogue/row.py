@@ -13,14 +13,14 @@ import msgspec
 import trio
 
 from acme_manager.config.model import IssuerConfig
+from acme_manager.domain.bulk_operation import key_type_of
 from acme_manager.domain.certificate import Certificate, Use, used_in
 from acme_manager.domain.condition import CODES, TONES, Code, Condition, ConditionFacts, Tone
 from acme_manager.domain.forecast import NEVER, Kept
 from acme_manager.domain.labels import split_labels
 from acme_manager.domain.names import searchable
-from acme_manager.domain.operation import key_type_of
-from acme_manager.domain.planning import life_of
-from acme_manager.structure import Gently
+from acme_manager.domain.renewal_plan import life_of
+from acme_manager.util.concurrency import Gently
 
 BATCH = 500  # rows to look at together
 _SAMPLE, _PARTS = 2000, 64  # rows sampled before sorting, and the most pivots chosen from them

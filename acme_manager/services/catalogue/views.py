@@ -11,11 +11,11 @@ import msgspec
 
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import Attempt, Code, Condition, Tone
+from acme_manager.domain.confusables import mistyped
 from acme_manager.domain.labels import WantedLabels, has_labels
-from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import searchable
-from acme_manager.domain.planning import Life, RenewalPlan
-from acme_manager.domain.searching import fits, words_in
+from acme_manager.domain.renewal_plan import Life, RenewalPlan
+from acme_manager.domain.search import fits, words_in
 from acme_manager.services.catalogue.row import (
     LIFETIMES,
     NAMED,

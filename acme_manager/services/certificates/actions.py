@@ -3,7 +3,7 @@
 Each checks the request without waiting, which yields the work to do (jobs.Work) or raises what is wrong, and then runs
 that. Each slow verb has a counterpart, `begin_…`, which makes the same checks and returns as soon as the work has
 started: `attempts` then shows its progress and result. What ends a certificate, and what brings it back, is in
-removal.py.
+deletion.py.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import Common
 from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import UNTOUCHED
 from acme_manager.domain.causes import REFUSED_KEY, after_failure, classify, without_failures
 from acme_manager.domain.certificate import (
     NOBODY,
@@ -30,8 +31,7 @@ from acme_manager.domain.certificate import (
     is_own,
 )
 from acme_manager.domain.labels import relabelled
-from acme_manager.domain.operation import UNTOUCHED
-from acme_manager.domain.planning import life_of, renewal_date
+from acme_manager.domain.renewal_plan import life_of, renewal_date
 from acme_manager.domain.request import Reason, RenewParams, parse_reason
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.times import milliseconds
@@ -47,11 +47,11 @@ from acme_manager.errors import (
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates import changes
 from acme_manager.services.certificates.checks import check_certificate_params, check_new_key, check_reach, read_names
-from acme_manager.services.certificates.jobs import Job, Work
 from acme_manager.services.certificates.reading import ReadableCertificates
 from acme_manager.services.limits.rate_limits import RateLimits
 from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.orders.records import OrderRecord
+from acme_manager.services.runtime.jobs import Job, Work
 
 T = TypeVar("T")
 _NEW_KEY = "Without an agent, create a new key on the host, and update the certificate with a CSR for that key ('csr')"

@@ -8,9 +8,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from acme_manager.domain.audit import difference
+from acme_manager.domain.bulk_operation import Demands
 from acme_manager.domain.certificate import ASKED_FOR, EDITED, MADE_OF, Certificate, quoted
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csr_content, same_key
-from acme_manager.domain.operation import Demands
 from acme_manager.errors import ChangedField
 
 _SETTINGS = ("domain", *MADE_OF, "san", "key_type", *EDITED)  # what people can change

@@ -13,12 +13,12 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Common
+from acme_manager.domain.bulk_operation import Demands
 from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, quoted
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, check_csr, parse_csr, parse_key_type, same_key
 from acme_manager.domain.labels import check_labels, parse_labels
 from acme_manager.domain.names import Identifier, IdentifierType, check_one_challenge, parse_identifier, parse_san
-from acme_manager.domain.operation import Demands
-from acme_manager.domain.planning import parse_window
+from acme_manager.domain.renewal_plan import parse_window
 from acme_manager.domain.request import Reason
 from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.sizes import CERTIFICATE_KEY, CSR, KIB, NAMES_TEXT, check_sizes, size_of

@@ -16,9 +16,9 @@ from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.token import Token
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.access.owners import Owners
-from acme_manager.services.base import Base
 from acme_manager.services.limits.budgets import Budgets, IssuerBudget, report
-from acme_manager.structure import together
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.util.concurrency import together
 
 _PATIENCE = 1.0  # seconds for a CA to answer what this node has not cached
 

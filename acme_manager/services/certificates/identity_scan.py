@@ -25,18 +25,18 @@ from acme_manager.domain.certificate import (
     stored_from_json,
     stored_to_json,
 )
-from acme_manager.domain.house_ca import REVOKED
 from acme_manager.domain.keys import UNREADABLE_X509, describe
+from acme_manager.domain.private_ca import REVOKED
 from acme_manager.domain.request import listed
 from acme_manager.domain.validation import unrequested_identities
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.ports import SharedMap
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.revocation import Revocations
-from acme_manager.services.duties import Figures, within
-from acme_manager.services.shared import Entries
+from acme_manager.services.runtime.background_tasks import Figures, within
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.tables import Entries
 from acme_manager.storage import keys
-from acme_manager.structure import Gently
+from acme_manager.util.concurrency import Gently
 
 _log = structlog.get_logger(__name__)
 

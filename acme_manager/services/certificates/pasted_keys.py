@@ -22,12 +22,12 @@ from acme_manager.domain.disclosure import Disclosure, key_of
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.base import Base
-from acme_manager.services.certificates.jobs import Job
 from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
-from acme_manager.structure import Bell, together
+from acme_manager.util.concurrency import Bell, together
 
 _log = structlog.get_logger(__name__)
 

@@ -20,8 +20,8 @@ from acme_manager.services.activity.attempts import Attempts
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import CertificateVersion, distinct
 from acme_manager.services.orders.open_orders import OpenOrders
-from acme_manager.services.state import State
-from acme_manager.structure import Gently, together
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import Gently, together
 
 _PATIENCE = 5.0  # seconds
 _AT_ONCE = 4

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from prometheus_client import Gauge
 
 from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import plain_serial
 from acme_manager.domain.certificate import CertificateId, StoredCertificate, stored_from_json, stored_to_json
 from acme_manager.domain.issued import IssuedCertificate, with_others
-from acme_manager.domain.operation import plain_serial
 from acme_manager.domain.request import Reason
 from acme_manager.errors import (
     AcmeManagerError,
@@ -35,7 +35,6 @@ from acme_manager.errors import (
 )
 from acme_manager.ports import Issuer, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.revoked_keys import prevent_key_reuse
 from acme_manager.services.certificates.versions import (
     CertificateVersion,
@@ -45,9 +44,10 @@ from acme_manager.services.certificates.versions import (
     facts_of,
     may_be_in_use,
 )
+from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
-from acme_manager.structure import ending_after
+from acme_manager.util.concurrency import ending_after
 
 _log = structlog.get_logger(__name__)
 

@@ -6,9 +6,9 @@ from acme_manager.domain.causes import after_failure, classify
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import same_key
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.limits.rate_limits import forget_orders
+from acme_manager.services.runtime.dependencies import Base
 
 _ADVICE = "An agent generates a new key at its next run. Without an agent, edit the certificate and send a new CSR"
 

@@ -13,14 +13,14 @@ from datetime import timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.alerts import Trouble
 from acme_manager.domain.certificate import OWNER, Certificate, CertificateId
 from acme_manager.domain.condition import Tone
-from acme_manager.domain.notices import Trouble
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.titles import of_certificate
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.base import Base
-from acme_manager.services.state import State
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.state import State
 
 _TOLD = timedelta(days=7)
 

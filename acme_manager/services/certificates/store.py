@@ -18,9 +18,9 @@ from acme_manager.domain.certificate import (
 )
 from acme_manager.errors import CertificateNotFound, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports import Storage, Versioned
-from acme_manager.retries import Pauses
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
 from acme_manager.storage import keys
+from acme_manager.util.backoff import Pauses
 
 _log = structlog.get_logger(__name__)
 

@@ -22,9 +22,9 @@ from acme_manager.domain.keys import certificate_id, describe, parse_csr, read_c
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, StorageDenied
 from acme_manager.ports import Clock, SharedMap, VersionInfo
-from acme_manager.services.base import Base
+from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 

@@ -16,10 +16,10 @@ import trio
 from cryptography import x509
 from dns.rdtypes.tlsabase import TLSABase
 
+from acme_manager.domain.alerts import Trouble
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.labels import split_labels
-from acme_manager.domain.notices import Trouble
 from acme_manager.domain.request import listed
 from acme_manager.domain.titles import of_certificate, title_of
 from acme_manager.domain.tlsa import (
@@ -34,13 +34,13 @@ from acme_manager.domain.tlsa import (
 )
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.base import Base
+from acme_manager.services.alerts.system import known_trouble
 from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.duties import Figures
 from acme_manager.services.orders.key_reuse import KeyDecision, KeyReuse
-from acme_manager.services.problems.troubles import known_trouble
-from acme_manager.services.shared import Entries
-from acme_manager.structure import Bell, together
+from acme_manager.services.runtime.background_tasks import Figures
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.tables import Entries
+from acme_manager.util.concurrency import Bell, together
 
 _log = structlog.get_logger(__name__)
 

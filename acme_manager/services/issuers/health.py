@@ -25,7 +25,7 @@ from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, PrivateC
 from acme_manager.ports import Clock, Issuer
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.structure import Bell, ending_after
+from acme_manager.util.concurrency import Bell, ending_after
 
 
 class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):

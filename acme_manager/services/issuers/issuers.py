@@ -14,7 +14,7 @@ from acme_manager.config.http_stores import HttpStoreConfig
 from acme_manager.config.model import VAULT_PKI, Config, IssuerConfig
 from acme_manager.dns.challenge import record_name
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.lookalikes import did_you_mean
+from acme_manager.domain.confusables import did_you_mean
 from acme_manager.domain.names import check_one_challenge
 from acme_manager.errors import (
     AcmeManagerError,

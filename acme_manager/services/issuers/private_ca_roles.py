@@ -10,7 +10,7 @@ from cryptography import x509
 
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.crl_location import crl_url
-from acme_manager.domain.house_ca import MAX_LEAF_DAYS, signs_lists
+from acme_manager.domain.private_ca import MAX_LEAF_DAYS, signs_lists
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import Engine
 

@@ -19,9 +19,9 @@ from typing_extensions import override
 from acme_manager.config.http_stores import NEEDED, STORES, HttpStoreConfig, MemcachedConfig, WebrootConfig
 from acme_manager.dns.challenge import CHALLENGE_TYPE, PERSIST_TYPE, split_method
 from acme_manager.dns.solver import DnsSolvers
+from acme_manager.domain.confusables import did_you_mean
 from acme_manager.domain.http_challenge import BUILTIN, display_name
 from acme_manager.domain.keys import general_name, key_to_pem
-from acme_manager.domain.lookalikes import did_you_mean
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest, Unavailable
 from acme_manager.http01.memcached import Memcached
@@ -29,8 +29,8 @@ from acme_manager.http01.s3 import S3, settled
 from acme_manager.http01.store import Opener, Store, StoreSolver
 from acme_manager.http01.webroot import Webroot
 from acme_manager.ports import Challenge, Clock, SharedMap, Solver, Trace
-from acme_manager.services.settings import Settings
-from acme_manager.structure import KeyedLocks, arrives
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.util.concurrency import KeyedLocks, arrives
 
 
 class Responders(msgspec.Struct, frozen=True, kw_only=True):

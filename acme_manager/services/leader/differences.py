@@ -11,11 +11,11 @@ import structlog
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.domain.noted import waits
+from acme_manager.domain.clock_skew import waits
 from acme_manager.ports import Clock, SharedMap
-from acme_manager.services.readiness import Findings
-from acme_manager.services.shared import Entries
-from acme_manager.structure import Gently
+from acme_manager.services.health.readiness import Findings
+from acme_manager.services.state.tables import Entries
+from acme_manager.util.concurrency import Gently
 
 _log = structlog.get_logger(__name__)
 

@@ -37,20 +37,20 @@ from acme_manager.errors import (
     StorageDenied,
 )
 from acme_manager.ports import Versioned
-from acme_manager.retries import Pauses, Told
 from acme_manager.services.access.teams import Teams
 from acme_manager.services.access.token_writer import latest_first
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.base import Base
-from acme_manager.services.certificates.assembly import CertificateServices
-from acme_manager.services.duties import saved_at_the_end
+from acme_manager.services.bulk_operations.actions import Operations
+from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import Resync, ResyncMetrics, StorageRollbacks
-from acme_manager.services.leader.picture import ChangeNotes, Picture, StorageContent
-from acme_manager.services.operations.actions import Operations
 from acme_manager.services.orders.issuing import Issuing
+from acme_manager.services.runtime.background_tasks import saved_at_the_end
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.index_snapshot import ChangeNotes, Picture, StorageContent
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
-from acme_manager.structure import Checkpoints, Gently, together
+from acme_manager.util.backoff import Pauses, Told
+from acme_manager.util.concurrency import Checkpoints, Gently, together
 
 _log = structlog.get_logger(__name__)
 

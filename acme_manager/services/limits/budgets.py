@@ -21,13 +21,13 @@ from acme_manager.config.model import Config
 from acme_manager.domain import budget
 from acme_manager.domain.budget import ACCOUNT, Bucket, Ledger, WantedOrder, blamed, failed_names, paused_until
 from acme_manager.domain.causes import paused_names
-from acme_manager.domain.limits import PRESETS, LimitKind, Limits
 from acme_manager.domain.names import Identifier
+from acme_manager.domain.rate_limits import PRESETS, LimitKind, Limits
 from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, IssuerRateLimited, Unavailable
-from acme_manager.metrics import PREFIX
+from acme_manager.observability.metrics import PREFIX
 from acme_manager.ports import Clock, SharedMap
-from acme_manager.services.settings import Settings
-from acme_manager.services.shared import Entries
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.tables import Entries
 
 _log = structlog.get_logger(__name__)
 
@@ -131,7 +131,7 @@ class Budgets:
             self.issued(issuer, names)
             return
         if isinstance(error, IssuerRateLimited) and error.problem is None and error.retry_after is None:
-            return  # what is in front of the CA wants fewer requests, not fewer orders (issuance/pace.py)
+            return  # what is in front of the CA wants fewer requests, not fewer orders (issuance/rate_limiter.py)
         if isinstance(error, IssuerRateLimited):
             seconds = min(_UNSAID if error.retry_after is None else error.retry_after, budget.LONGEST_PAUSE)
             error.retry_after = seconds  # for who has asked: until then, they would get the same answer

@@ -19,15 +19,15 @@ from prometheus_client import Counter
 
 from acme_manager.domain.causes import REFUSED_KEY
 from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId
-from acme_manager.domain.noted import is_ahead
+from acme_manager.domain.clock_skew import is_ahead
 from acme_manager.domain.times import from_milliseconds, milliseconds, parse_go_duration
 from acme_manager.domain.token import Token
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
 from acme_manager.ports import SharedMap, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.base import Base
 from acme_manager.services.limits.budgets import BudgetCollector, Budgets
-from acme_manager.services.shared import Entries
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.tables import Entries
 
 PREFIX = "ratelimit/"  # the Go original's name for these keys
 _WEEK = 7 * 86400.0  # seconds

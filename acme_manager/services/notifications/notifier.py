@@ -15,14 +15,14 @@ from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import CONTACT, ENVIRONMENT, Receiver
 from acme_manager.dns.credentials import Secrets
+from acme_manager.domain.alerts import OVER, Message, Outcome, trial
 from acme_manager.domain.condition import Tone
-from acme_manager.domain.notices import OVER, Message, Outcome, trial
 from acme_manager.domain.patterns import Patterns, escaped
 from acme_manager.domain.request import listed
 from acme_manager.domain.session import short_hash
 from acme_manager.domain.team import Team
 from acme_manager.errors import DnsFailed, NotFound
-from acme_manager.messengers.send import (
+from acme_manager.notifiers.send import (
     MessageFailed,
     SendReport,
     in_words,
@@ -30,9 +30,9 @@ from acme_manager.messengers.send import (
     send_by_apprise,
     send_webhook,
 )
-from acme_manager.metrics import PREFIX, from_zero
+from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.ports import Clock
-from acme_manager.services.settings import Settings
+from acme_manager.services.runtime.settings import Settings
 
 _log = structlog.get_logger(__name__)
 

@@ -19,12 +19,12 @@ from acme_manager.dns.challenge import record_name
 from acme_manager.dns.lookup import Lookup
 from acme_manager.domain.causes import CAA, CHALLENGE, classify
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.limits import known_ca
+from acme_manager.domain.rate_limits import known_ca
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
 from acme_manager.ports import IssuerFacts
-from acme_manager.services.base import Base
 from acme_manager.services.preflight.dns import judge_caa, look_at_addresses
-from acme_manager.structure import ending_after
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.util.concurrency import ending_after
 
 _log = structlog.get_logger(__name__)
 

@@ -1,7 +1,7 @@
 """The story of an order, from the wish to the stored certificate. The process may die between any two of its steps.
 
 placed at a CA -> in the journal -> challenges -> CSR -> certificate -> storage -> the old one revoked, if asked ->
-forgotten. The steps from the first to the certificate are in at_ca.py.
+forgotten. The steps from the first to the certificate are in driver.py.
 
 The order's record is written before anything becomes visible, and deleted last. A process that finds a record can tell
 from the versions of the stored secret whether the certificate has already been stored.
@@ -33,7 +33,7 @@ from acme_manager.domain.keys import (
 )
 from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.names import Identifier
-from acme_manager.domain.planning import life_of, renewal_date
+from acme_manager.domain.renewal_plan import life_of, renewal_date
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.domain.validation import validate_certificate
@@ -48,24 +48,24 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.plugins import PluginFailed
+from acme_manager.plugin_runner import PluginFailed
 from acme_manager.ports import IssuedChain, Issuer, PlacedOrder, Step
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.base import Base
 from acme_manager.services.certificates import changes
-from acme_manager.services.certificates.jobs import InterimAnswer, Job
 from acme_manager.services.certificates.revocation import Revocations
 from acme_manager.services.certificates.store import BeforeNew, CertificateStore
 from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.limits.rate_limits import LimitServices
-from acme_manager.services.orders.at_ca import Order, OrderAtCa
-from acme_manager.services.orders.decisions import Fate, fate, replaced
+from acme_manager.services.orders.driver import Order, OrderAtCa
 from acme_manager.services.orders.fallback import Fallback
 from acme_manager.services.orders.key_reuse import KeyReuse
 from acme_manager.services.orders.open_orders import LeftRecords, OpenOrders
 from acme_manager.services.orders.records import OrderRecord, OrderRecords, Spool
+from acme_manager.services.orders.recovery import Fate, fate, replaced
 from acme_manager.services.orders.rejected import revoke_rejected
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.jobs import InterimAnswer, Job
 
 _log = structlog.get_logger(__name__)
 

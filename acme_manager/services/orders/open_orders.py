@@ -18,14 +18,14 @@ from acme_manager.domain.request import Reason
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, Rejected, StaleVersion
 from acme_manager.ports import Clock, Storage
-from acme_manager.retries import Pauses
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.revocation import Revocations
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import ReadVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecords
+from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
-from acme_manager.structure import together
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 
@@ -130,7 +130,7 @@ class OpenOrders:
         try:
             await self._revoke_old(record)
         except AcmeManagerError as error:
-            # The record stays, so that this is retried (services/operations/runs.py), by the next leader too.
+            # The record stays, so that this is retried (services/bulk_operations/runs.py), by the next leader too.
             _log.error(
                 "the new certificate is stored, but the old certificate is not revoked yet; the revocation will be "
                 "retried. If this repeats, fix the cause given in the error field",

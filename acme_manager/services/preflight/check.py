@@ -18,21 +18,19 @@ from acme_manager.dns.challenge import PERSIST_TYPE, record_name
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.certificate import Certificate, CertificateParams
-from acme_manager.domain.limits import known_ca
 from acme_manager.domain.names import Identifier, IdentifierType
+from acme_manager.domain.rate_limits import known_ca
 from acme_manager.domain.request import Finding, listed, merged
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, RateLimited, Rejected
-from acme_manager.http01.leads_here import LeadsHere, leads_here
+from acme_manager.http01.reachability import LeadsHere, leads_here
 from acme_manager.ports import Step
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.activity.attempts import ISSUED, Attempts
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.checks import read_names
 from acme_manager.services.certificates.shared_names import shared_names
 from acme_manager.services.certificates.versions import RevokedSerials
-from acme_manager.services.duties import Figures
 from acme_manager.services.limits.rate_limits import LimitServices
 from acme_manager.services.preflight.dns import look_at_caa, look_at_challenge, look_at_dnssec, look_at_persist
 from acme_manager.services.preflight.request import (
@@ -50,7 +48,9 @@ from acme_manager.services.preflight.request import (
     look_at_profile,
     look_at_spelling,
 )
-from acme_manager.structure import aside, together
+from acme_manager.services.runtime.background_tasks import Figures
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.util.concurrency import aside, together
 
 _PATIENCE = 20.0  # seconds for one certificate
 _LOOKED_AT_ONCE = 4

@@ -22,12 +22,12 @@ from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.request import Finding, merged
 from acme_manager.errors import DnsFailed, InvalidRequest, Rejected
-from acme_manager.http01.leads_here import LeadsHere
+from acme_manager.http01.reachability import LeadsHere
 from acme_manager.ports import Clock, IssuerFacts
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.issuers.solvers import NO_PROOF
 from acme_manager.services.preflight.request import PATIENCE, AskedIssuer, Question, complaints
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 _PATIENCE = 5.0  # seconds for the CAA records of all names together
 _CLIMBS = 32

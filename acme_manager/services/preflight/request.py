@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from acme_manager.config.model import Common
 from acme_manager.domain.causes import PRIVATE_CA
 from acme_manager.domain.certificate import Certificate, CertificateParams
+from acme_manager.domain.confusables import mistyped
 from acme_manager.domain.keys import asks_for_client_auth, check_no_hidden_names, parse_csr
 from acme_manager.domain.labels import check_labels
 from acme_manager.domain.lifetime import days_to_request
-from acme_manager.domain.limits import ClientAuth, known_ca
-from acme_manager.domain.lookalikes import mistyped
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier, registered_domain
+from acme_manager.domain.rate_limits import ClientAuth, known_ca
 from acme_manager.domain.request import Finding, listed
 from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.runbook import entry_of
@@ -38,7 +38,7 @@ from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates.checks import check_days, check_key, check_name
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.settings import Settings
+from acme_manager.services.runtime.settings import Settings
 
 _MOST_NEW = 5  # domains to look for similar ones to
 

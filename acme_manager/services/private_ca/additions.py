@@ -14,7 +14,7 @@ from acme_manager.domain.ca_hierarchy import Authority, Crl
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.pki_engine import Engine, format_serial
 from acme_manager.services.private_ca.records import CaRecords, CrlAddition
-from acme_manager.structure import aside
+from acme_manager.util.concurrency import aside
 
 # By default, OpenBao accepts 1,000 strings in a request. An entry has four.
 _ENTRIES_PER_ADDITION = 200

@@ -13,27 +13,27 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import plain_serial
 from acme_manager.domain.ca_hierarchy import Authority, is_issued_by, roots_of
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.house_ca import newest_root
-from acme_manager.domain.operation import plain_serial
 from acme_manager.domain.pem_files import certificates_in
-from acme_manager.domain.planning import life_of
+from acme_manager.domain.private_ca import newest_root
+from acme_manager.domain.renewal_plan import life_of
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports import Trust
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.revocation import Revocations
 from acme_manager.services.certificates.revoked_keys import require_new_key
 from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.duties import Figures
-from acme_manager.services.issuers.house_ca import HouseCa, add_root, ending_lists, house_ca
+from acme_manager.services.health.readiness import Findings
+from acme_manager.services.private_ca.builtin_ca import HouseCa, add_root, ending_lists, house_ca
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.services.private_ca.publication import Published, stored_certificate
 from acme_manager.services.private_ca.recovery import RestoredRevocations
-from acme_manager.services.readiness import Findings
+from acme_manager.services.runtime.background_tasks import Figures
+from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage.pki import PkiEngine
-from acme_manager.structure import Bell
+from acme_manager.util.concurrency import Bell
 
 _SERIAL = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
 _SET_UP_INTERVAL_SECONDS = 3600.0

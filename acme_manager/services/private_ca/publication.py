@@ -12,7 +12,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.domain.ca_hierarchy import Authority, Crl, is_issued_by, to_pem
-from acme_manager.domain.house_ca import signs_lists
+from acme_manager.domain.private_ca import signs_lists
 from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
 from acme_manager.issuance.pki_engine import Engine, format_serial
 from acme_manager.ports import Clock, Trust

@@ -12,12 +12,12 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.domain.ca_hierarchy import is_crl_of, to_pem
-from acme_manager.domain.house_ca import REVOKED
+from acme_manager.domain.private_ca import REVOKED
 from acme_manager.errors import StaleVersion
 from acme_manager.ports import Storage
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 
 EXPIRED_SERIALS_KEPT = timedelta(days=90)
 """How long the server can tell an agent that a serial number has left the CRL because its certificate expired."""

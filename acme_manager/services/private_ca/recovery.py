@@ -25,7 +25,7 @@ from acme_manager.services.private_ca.publication import Publication, Published,
 from acme_manager.services.private_ca.records import EXPIRED_SERIALS_KEPT, MAX_CONCURRENCY, CaRecords
 from acme_manager.services.private_ca.revoker import CaRevoker
 from acme_manager.services.private_ca.shared_run import SharedRun
-from acme_manager.structure import Gently, aside, together
+from acme_manager.util.concurrency import Gently, aside, together
 
 _log = structlog.get_logger(__name__)
 

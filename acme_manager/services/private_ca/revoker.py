@@ -18,7 +18,7 @@ from acme_manager.services.private_ca.additions import store_additions
 from acme_manager.services.private_ca.publication import Publication, Published, stored_certificate
 from acme_manager.services.private_ca.records import MAX_CONCURRENCY, CaRecords
 from acme_manager.services.private_ca.shared_run import SharedRun
-from acme_manager.structure import included, together
+from acme_manager.util.concurrency import included, together
 
 # The engine holds these requests while it builds a CRL. They must not take all four connections to storage.
 _MAX_OPEN_REVOKE_REQUESTS = 2

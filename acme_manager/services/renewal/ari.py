@@ -20,30 +20,30 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.bulk_operation import plain_serial
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.chain import describe_chain
+from acme_manager.domain.clock_skew import waits
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.house_ca import REVOKED
 from acme_manager.domain.keys import certificate_id, spki
-from acme_manager.domain.noted import waits
-from acme_manager.domain.operation import plain_serial
-from acme_manager.domain.planning import RenewalState, Suggestion, life_of, spread
+from acme_manager.domain.private_ca import REVOKED
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion, life_of, spread
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
 from acme_manager.issuance.crl import Revocation, fetch_crl, revoked_in
-from acme_manager.metrics import PREFIX, from_zero
+from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.ports import Clock, RenewalInfo, SharedMap
-from acme_manager.retries import Pauses
-from acme_manager.services.agenda import AtEachCa
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.revoked_keys import require_new_key
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import RevokedSerials
-from acme_manager.services.duties import Figures
 from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.shared import Entries
-from acme_manager.services.state import State
-from acme_manager.structure import Bell, aside
+from acme_manager.services.runtime.background_tasks import Figures
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.queues import AtEachCa
+from acme_manager.services.state.state import State
+from acme_manager.services.state.tables import Entries
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import Bell, aside
 
 _log = structlog.get_logger(__name__)
 

@@ -11,17 +11,17 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
+from acme_manager.domain.bulk_operation import Demands, Operation
 from acme_manager.domain.calendar import parse_calendar
 from acme_manager.domain.causes import REFUSED_KEY
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.go_json import Line, encode
-from acme_manager.domain.operation import Demands, Operation
-from acme_manager.domain.planning import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, plan
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, plan
 from acme_manager.domain.times import from_milliseconds, rfc3339
 from acme_manager.ports import Clock
-from acme_manager.services.settings import Settings
-from acme_manager.services.state import State
-from acme_manager.structure import let_go
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import let_go
 
 _SLACK = 1000
 _KEPT = timedelta(hours=1)

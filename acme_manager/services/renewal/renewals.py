@@ -21,8 +21,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.domain.causes import Cause, Cure, after_failure, backoff, classify
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.noted import ClockSteps
-from acme_manager.domain.planning import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, life_of
+from acme_manager.domain.clock_skew import ClockSteps
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, life_of
 from acme_manager.errors import (
     LEADERS_LOG,
     AcmeManagerError,
@@ -33,20 +33,20 @@ from acme_manager.errors import (
     OrderUnderWay,
     OutcomeUnknown,
 )
-from acme_manager.metrics import PREFIX, from_zero
+from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.ports import Clock
-from acme_manager.services.agenda import Agenda, Backlog, IssuerQueue
-from acme_manager.services.base import Base
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import RevokedSerials
-from acme_manager.services.duties import within
 from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.renewal.ari import AriPolling, CrlWorker, note_moved
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.settings import Settings
-from acme_manager.services.state import State
-from acme_manager.structure import Bell, Gently, background
+from acme_manager.services.runtime.background_tasks import within
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.queues import Agenda, Backlog, IssuerQueue
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import Bell, Gently, background
 
 _log = structlog.get_logger(__name__)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.installation import APACHE
+from acme_manager.domain.service_snippets import APACHE
 from acme_manager.setup.host_commands import CommandFailed, found, run
 from acme_manager.setup.web_servers.change import (
     Change,

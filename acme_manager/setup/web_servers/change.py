@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.installation import ServerKind
+from acme_manager.domain.service_snippets import ServerKind
 from acme_manager.errors import AcmeManagerError
 from acme_manager.setup.files import write
 from acme_manager.setup.host_commands import SYSTEMD, found, run

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from acme_manager.domain.installation import HAPROXY
+from acme_manager.domain.service_snippets import HAPROXY
 from acme_manager.setup.web_servers.change import Change, WebServer, WebServerRefused, edited, others_than, text_of
 from acme_manager.setup.web_servers.key_types import REPLACE_ALL, KeyPolicy, SiteCertificate, covers, read_leaf
 

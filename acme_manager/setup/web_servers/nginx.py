@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.domain.installation import NGINX
+from acme_manager.domain.service_snippets import NGINX
 from acme_manager.setup.certbot import lineage_of, without_certbot_comments
 from acme_manager.setup.host_commands import run
 from acme_manager.setup.web_servers.change import (

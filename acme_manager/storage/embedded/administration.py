@@ -18,11 +18,10 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.address import join_host_port
-from acme_manager.connection_errors import reason
 from acme_manager.errors import Conflict, EmbeddedStorageFailed, EmbeddedStorageUnusable, NotFound
-from acme_manager.files import DISK_FULL, Rights, replacement, why_not_written
+from acme_manager.net.errors import reason
+from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.certificates import (
     authority_name,
     became_active_at_another_time,
@@ -43,11 +42,12 @@ from acme_manager.storage.embedded.decisions import (
     why_wait,
 )
 from acme_manager.storage.embedded.folder import DataMarker, said
-from acme_manager.storage.embedded.keeper import Keeper
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import CAREFUL, Place, RunningBao, StorageKeys, StorageNode, retire
 from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.structure import ending_after, in_folder
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import ending_after, in_folder
+from acme_manager.util.files import DISK_FULL, Rights, replacement, why_not_written
 
 _LOOK = 2.0  # seconds
 _LOOK_AT_STRANGERS = 30.0

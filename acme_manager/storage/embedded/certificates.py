@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from acme_manager.domain.keys import SIGNS_CERTIFICATES, common_name, for_tls
-from acme_manager.storage.embedded.keeper import Keeper
+from acme_manager.storage.embedded.admin_client import Keeper
 
 SERVER_NAME = "storage.acme-manager.internal"  # in every node's certificate, so that addresses may change
 BEGIN, END = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)

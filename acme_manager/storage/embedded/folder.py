@@ -15,11 +15,11 @@ import msgspec
 import trio
 
 from acme_manager.config.embedded import SOCKET
-from acme_manager.connection_errors import causes
-from acme_manager.domain.noted import is_ahead
+from acme_manager.domain.clock_skew import is_ahead
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.files import Inside, replace_text, replacement, user_name, why_not_written
-from acme_manager.structure import ending_after
+from acme_manager.net.errors import causes
+from acme_manager.util.concurrency import ending_after
+from acme_manager.util.files import Inside, replace_text, replacement, user_name, why_not_written
 
 DATA = "data"
 _LOCK = "lock"
@@ -28,7 +28,7 @@ _WITH_KEYS = ("seal.key", "previous-seal.key", "tls.key", "tls.pem", "ca.pem", "
 _RESERVE = 48 << 20  # bytes; both of OpenBao's files grow by 16 MB at a time
 _FULL, _ENOUGH = 1 << 20, 3 * _RESERVE
 _FEW = 10**9
-_LOCK_WAIT = 8.0  # seconds; longer than OpenBao takes to end after its server was killed (tether.py)
+_LOCK_WAIT = 8.0  # seconds; longer than OpenBao takes to end after its server was killed (parent_watchdog.py)
 _SHORTAGES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from acme_manager.metrics import from_zero
+from acme_manager.observability.metrics import from_zero
 
 _PREFIX = "acme_manager_embedded_storage"
 

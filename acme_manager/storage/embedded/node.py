@@ -19,21 +19,21 @@ import httpx
 import msgspec
 import trio
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.address import join_host_port
 from acme_manager.config.embedded import NO_SECRET, SOCKET, EmbeddedConfig, StorageSecret
 from acme_manager.config.model import VaultConfig
-from acme_manager.connection_errors import BY_DATE, causes
 from acme_manager.errors import Complaint, ConfigInvalid, EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.files import MemoryFiles
-from acme_manager.retries import Pauses
+from acme_manager.net.errors import BY_DATE, causes
+from acme_manager.storage.embedded.admin_client import BaoHealth, Keeper
 from acme_manager.storage.embedded.certificates import SERVER_NAME, NodeCertificate, NodeFacts, issue, read_facts
 from acme_manager.storage.embedded.decisions import UNREACHABLE, Holds, Peer
 from acme_manager.storage.embedded.folder import DATA, DataMarker, SnapshotPlan, StorageFolder
-from acme_manager.storage.embedded.keeper import BaoHealth, Keeper
 from acme_manager.storage.embedded.program import WRONG_KEY, BaoLog, StorageProgram, started
 from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.structure import background, together
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import background, together
+from acme_manager.util.files import MemoryFiles
 
 # `initialize` requests run once, on an empty database, with root privileges but without a root token that somebody
 # would have to keep. Nobody ever has one. Later, policies and credentials follow a release or a new secret.
@@ -47,7 +47,7 @@ POLICY_REVISION = 6  # raise it with every change to a policy: `extend_policies`
 
 
 _HOUSE_CA = """
-# The CA of the house (services/issuers/house_ca.py).
+# The CA of the house (services/private_ca/builtin_ca.py).
 path "sys/mounts/pki" { capabilities = ["create", "update"] }
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
 """

@@ -19,8 +19,8 @@ import trio
 
 from acme_manager.build import how_to_add, manual
 from acme_manager.errors import EmbeddedStorageUnusable
-from acme_manager.files import MemoryFiles
 from acme_manager.storage.embedded.folder import StorageFolder
+from acme_manager.util.files import MemoryFiles
 
 _STOP = 10.0  # seconds until OpenBao is killed
 _TETHER_ENDS = 2.0  # seconds
@@ -121,7 +121,7 @@ async def _spawn(
     folder.socket.unlink(missing_ok=True)
     shutil.rmtree(folder.temporary, ignore_errors=True)  # a killed OpenBao has left something there
     folder.temporary.mkdir(mode=0o700, exist_ok=True)
-    tether = str(Path(__file__).with_name("tether.py"))
+    tether = str(Path(__file__).with_name("parent_watchdog.py"))
     with os.fdopen(os.open(folder.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as log:
         return await trio.lowlevel.open_process(
             [sys.executable, "-I", "-S", tether, str(lifeline), *server],

@@ -14,17 +14,17 @@ from msgspec.structs import replace
 
 from acme_manager.build import manual
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.retries import Pauses
 from acme_manager.storage.embedded.administration import keep_snapshots, look_after
 from acme_manager.storage.embedded.certificates import replace_raft_certificate
 from acme_manager.storage.embedded.decisions import CLUSTER, RaftStanding, outdated, why_wait
-from acme_manager.storage.embedded.durations import PULSE, SILENCE, WRITE
 from acme_manager.storage.embedded.folder import DataMarker, said, shortage
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import CAREFUL, RunningBao, StorageNode, extend_policies, wait_until_usable
 from acme_manager.storage.embedded.program import DISK_FULL, BaoLog, require_version
+from acme_manager.storage.embedded.timeouts import PULSE, SILENCE, WRITE
 from acme_manager.storage.errors import ErrorResponse, NoResponse
-from acme_manager.structure import background, leaves
+from acme_manager.util.backoff import Pauses
+from acme_manager.util.concurrency import background, leaves
 
 _log = structlog.get_logger(__name__)
 

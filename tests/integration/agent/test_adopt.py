@@ -13,9 +13,9 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.client.adopt import find
-from acme_manager.client.files.install import check_together
-from acme_manager.client.run import INVALID
+from acme_manager.agent.adopt import find
+from acme_manager.agent.files.install import check_together
+from acme_manager.agent.run import INVALID
 from tests.integration.client.test_one_line import ADDRESS, WebHost, shown, web_host
 from tests.integration.site import eventually
 from tests.parts.agent import agent_of

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.client.files.backup import Backup
-from acme_manager.client.files.formats import new_key, read_key, signing_request
+from acme_manager.agent.files.backup import Backup
+from acme_manager.agent.files.formats import new_key, read_key, signing_request
 from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted, stored_to_json
 from acme_manager.errors import StorageDenied
 from acme_manager.storage.vault import open_vault

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.client.run import INCOMPLETE, OK
+from acme_manager.agent.run import INCOMPLETE, OK
 from tests.parts.nginx import nginx
 from tests.parts.program import LOOPBACK, PATIENCE, free_port
-from tests.unit.client.world import Host, host
+from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
 
@@ -34,7 +34,7 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
         host.configure(wanted, verify=False, cmd_enabled=True, post_cmd_run=command)
         host.server.renew_by_itself(NAME)
         deaf.touch()
-        monkeypatch.setattr("acme_manager.client.checks.verifier.RELOAD", 0.0)
+        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD", 0.0)
         tries = []
         for _ in range(8):
             assert (outcome := await host.run()).code == INCOMPLETE
@@ -46,7 +46,7 @@ async def test_a_command_that_succeeds_in_vain_runs_again_until_the_certificate_
         assert "its configuration uses the new file" in served["why"]
         assert served["why"].endswith("post_cmd_run is retried after 01:00 UTC")
         deaf.unlink()
-        monkeypatch.setattr("acme_manager.client.checks.verifier.RELOAD", PATIENCE)
+        monkeypatch.setattr("acme_manager.agent.verification.verifier.RELOAD", PATIENCE)
         assert (await host.run(forced=True)).code == OK
         await host.run()  # a worker of before may still answer
     assert told.read_text().count("x") == 5

@@ -19,9 +19,9 @@ import trio
 import trustme
 from moto.server import ThreadedMotoServer
 
-from acme_manager.client.config.model import Destination
-from acme_manager.client.destinations import DestinationProgram
-from acme_manager.plugins import plugin_file
+from acme_manager.agent.config.model import Destination
+from acme_manager.agent.destinations import DestinationProgram
+from acme_manager.plugin_runner import plugin_file
 from tests.integration.dns.shipped import runner
 from tests.parts.bmc import bmc
 from tests.parts.preloaded import preloaded

@@ -9,12 +9,12 @@ import trio
 from quart import Response
 from trio.testing import wait_all_tasks_blocked
 
-from acme_manager.client.agent import Intervals, follow
-from acme_manager.client.config.model import CommonSection
-from acme_manager.client.run import LastList
-from acme_manager.client.server.manager import Access, ManagerRefused, ManagerUnavailable, open_manager
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.daemon import Intervals, follow
+from acme_manager.agent.run import LastList
+from acme_manager.agent.server.client import Access, ManagerRefused, ManagerUnavailable, open_manager
 from acme_manager.domain.certificate import CertificateId, digest_of
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.integration.site import eventually
 from tests.unit.api.served import SOON, Recorder, Server, open_server, serving
 from tests.unit.services.world import ALICE, wish

@@ -16,8 +16,8 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from httpx import URL
 
-from acme_manager.client.checks import services
-from acme_manager.client.checks.listeners import listeners
+from acme_manager.agent.verification import services
+from acme_manager.agent.verification.listeners import listeners
 from acme_manager.domain.keys import key_to_pem
 from tests.integration.agent.test_adopt import SERVER, certbot, serve
 from tests.integration.client.test_one_line import ADDRESS, TLS, Administrator, shown, web_host
@@ -57,7 +57,7 @@ async def test_what_certbot_acme_sh_and_people_have_made_is_found_and_taken_over
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         host = await enter(web_host(tmp_path))
-        monkeypatch.setattr("acme_manager.client.checks.settings._SETTINGS", host.folder)
+        monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", host.folder)
         records = {"example.test": [f"{name.partition('.')[0]} A {ADDRESS}" for name in NAMES]}
         dns = await enter(bind(tmp_path, {"example.test": "zonesub TXT"}, records=records))
         ca = await enter(pebble(tmp_path, dns=dns.at, http_port=80))

@@ -19,14 +19,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.client.config.model import CommonSection, Format
-from acme_manager.client.files.install import NewFile, install, roll_back, source
-from acme_manager.client.files.layout import VERSIONS, Paths, paths_of
-from acme_manager.client.files.rights import Ownership
+from acme_manager.agent.config.model import CommonSection, Format
+from acme_manager.agent.files.install import NewFile, install, roll_back, source
+from acme_manager.agent.files.layout import VERSIONS, Paths, paths_of
+from acme_manager.agent.files.permissions import Ownership
 from acme_manager.domain.keys import KeyType, PrivateKey, key_to_pem, make_key
 from tests.parts.program import PATIENCE
 from tests.parts.tracee import tracee
-from tests.unit.client.conftest import no_services
+from tests.unit.agent.conftest import no_services
 
 __all__ = ["no_services"]  # a look into /etc has thousands of system calls
 

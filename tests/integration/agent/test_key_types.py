@@ -9,10 +9,10 @@ import subprocess
 import pytest
 import trio
 
-from acme_manager.clock import SystemClock
 from acme_manager.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.setup.web_servers.change import WebServerRefused
 from acme_manager.setup.web_servers.key_types import KeyPolicy, key_type_notes
+from acme_manager.util.clock import SystemClock
 from tests.parts.program import Program, find_program, free_port
 from tests.parts.self_signed import write_certificate
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.client.config.load import load_client
-from acme_manager.client.config.model import CommonSection
-from acme_manager.client.files.install import roll_back
-from acme_manager.client.files.layout import Paths, paths_of
+from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.files.install import roll_back
+from acme_manager.agent.files.layout import Paths, paths_of
 from tests.parts.mounts import MOUNTS
-from tests.unit.client.files.test_install import put
-from tests.unit.client.world import Host, host
+from tests.unit.agent.files.test_install import put
+from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
 

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from cryptography import x509
 
-from acme_manager.client.run import OK
+from acme_manager.agent.run import OK
 from tests.integration.site import case, eventually, open_site
 from tests.parts.agent import agent_of
 from tests.parts.mutual_tls import CLIENT_ISSUER, mutual_tls

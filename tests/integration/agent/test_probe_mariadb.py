@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.client.checks.probe import ServiceCheck, look
-from acme_manager.client.checks.starttls import NoTls, Unseen
+from acme_manager.agent.verification.probe import ServiceCheck, look
+from acme_manager.agent.verification.starttls import NoTls, Unseen
 from tests.parts.hosts import why_no_hosts
 from tests.parts.program import Program, find_program, free_port
 
@@ -36,7 +36,7 @@ async def test_probes_do_not_get_the_host_blocked(tmp_path: Path, monkeypatch: p
     async def listens() -> None:
         await (await trio.open_tcp_stream(check.host, check.port)).aclose()
 
-    monkeypatch.setattr("acme_manager.client.checks.probe.connect", connect)
+    monkeypatch.setattr("acme_manager.agent.verification.probe.connect", connect)
     mariadb.start()
     try:
         await mariadb.ready(listens)

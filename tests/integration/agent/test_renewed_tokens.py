@@ -15,8 +15,8 @@ from typing import Any
 
 import attrs
 
-from acme_manager.client.files.layout import TOKENS
-from acme_manager.client.run import INCOMPLETE
+from acme_manager.agent.files.layout import TOKENS
+from acme_manager.agent.run import INCOMPLETE
 from acme_manager.domain.times import format_time, parse_time
 from tests.integration.site import case, eventually
 from tests.parts.agent import Agent, agent_of

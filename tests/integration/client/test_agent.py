@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from acme_manager.client.files.install import check_together
-from acme_manager.client.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.files.install import check_together
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from tests.integration.site import eventually, open_site
 from tests.parts.agent import Agent, agent_of
 from tests.parts.program import free_port

@@ -35,8 +35,8 @@ ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getp
 """Where nothing else has port 443."""
 IMPORTS = f"""
 from acme_manager.cli import client, setup_host
-from acme_manager.client import run, subcommands
-from acme_manager.client.checks import listeners
+from acme_manager.agent import run, subcommands
+from acme_manager.agent.verification import listeners
 
 everybody = listeners._sockets
 listeners._sockets = lambda process: (one for one in everybody(process) if one[1][0] == {ADDRESS!r})

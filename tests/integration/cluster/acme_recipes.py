@@ -20,7 +20,7 @@ import httpx
 import trio
 
 from acme_manager.domain.client_guides import ClientGuide, acme_clients
-from acme_manager.domain.installation import SetupStep
+from acme_manager.domain.service_snippets import SetupStep
 from tests.integration.site import eventually
 from tests.parts.mounts import may_mount
 from tests.parts.node import AS_ADMINISTRATOR

@@ -19,7 +19,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.integration.cluster.clients import (
     OWNER,
     Reader,

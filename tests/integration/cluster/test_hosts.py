@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.parts.hosts import Network, open_hosts
 from tests.parts.place import THIS_MACHINE, Place
 from tests.parts.program import PATIENCE

@@ -18,8 +18,8 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.domain.planning import spread
-from acme_manager.structure import background
+from acme_manager.domain.renewal_plan import spread
+from acme_manager.util.concurrency import background
 from tests.integration.cluster.asking import metadata, no_order_is_left, path_of, wish
 from tests.integration.cluster.clients import OWNER, Reader
 from tests.integration.cluster.observers import OrderBook

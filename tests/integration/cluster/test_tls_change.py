@@ -15,7 +15,7 @@ import pytest
 import trio
 import yaml
 
-from acme_manager.client.server.access import pinned_context
+from acme_manager.agent.server.credentials import pinned_context
 from acme_manager.domain.server_identity import ServerIdentity
 from tests.integration.site import eventually
 from tests.parts.cluster import Cluster, members_told_by, open_cluster

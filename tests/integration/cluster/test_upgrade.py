@@ -10,7 +10,7 @@ import pytest
 import trio
 from cryptography import x509
 
-from acme_manager.domain.house_ca import REVOKED
+from acme_manager.domain.private_ca import REVOKED
 from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
 from tests.parts.agent import agent_of

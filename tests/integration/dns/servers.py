@@ -18,7 +18,7 @@ from trio.testing import MockClock
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.wire import UNSEEN, Server, ServerAnswer
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import Address
 

@@ -16,7 +16,7 @@ import trio
 
 from acme_manager.dns.rfc2136 import Rfc2136, read_settings
 from acme_manager.errors import DnsFailed
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.parts.dns_server import TsigKey
 
 NAME = "_acme-challenge.www.example.test"

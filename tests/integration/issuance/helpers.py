@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import Common, IssuerConfig
 from acme_manager.domain import formats
 from acme_manager.domain.keys import KeyType, PrivateKey, make_csr, make_key
@@ -25,6 +24,7 @@ from acme_manager.domain.names import parse_identifier
 from acme_manager.issuance.account_store import AccountPlace
 from acme_manager.issuance.issuer import AcmeIssuer, open_issuer
 from acme_manager.ports import Challenge, IssuedChain, OrderRequest, PlacedOrder, Solver, Step, Storage, Trace
+from acme_manager.util.clock import SystemClock
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
 from tests.parts.challtestsrv import Challtestsrv

@@ -8,7 +8,6 @@ import attrs
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
@@ -16,6 +15,7 @@ from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.storage.vault import open_vault
+from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.openbao import OpenBao, openbao

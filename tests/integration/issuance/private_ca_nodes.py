@@ -12,13 +12,13 @@ import httpx
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.services.issuers.house_ca import HouseCa
+from acme_manager.services.private_ca.builtin_ca import HouseCa
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.storage.vault import VaultStorage, open_vault
+from acme_manager.util.clock import SystemClock
 from tests.fakes.pki_engine import add_private_ca
 from tests.parts.mutual_tls import CLIENT_ISSUER
 from tests.unit.api.served import open_server

@@ -9,8 +9,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.client.run import INCOMPLETE, OK
-from acme_manager.clock import SystemClock
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.util.clock import SystemClock
 from tests.integration.site import case, eventually
 from tests.parts.go_clock import set_clock
 from tests.parts.mutual_tls import CLIENT_ISSUER, mutual_tls

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.errors import AcmeManagerError
 from tests.fakes import unusual_csr as csrs
 from tests.integration.issuance.pki_site import open_pki_site

@@ -21,21 +21,21 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from prometheus_client import CollectorRegistry
 
-from acme_manager.client.run import OK
-from acme_manager.clock import SystemClock
+from acme_manager.agent.run import OK
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.domain.house_ca import REVOKED, with_request
+from acme_manager.domain.private_ca import REVOKED, with_request
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.services.issuers.house_ca import HouseCa
+from acme_manager.net.tls import any_server
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
+from acme_manager.services.private_ca.builtin_ca import HouseCa
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.storage.vault import open_vault
-from acme_manager.trust import any_server
+from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks, pages
 from tests.integration.issuance.helpers import make_request
 from tests.integration.site import case, eventually, names
@@ -47,7 +47,7 @@ from tests.parts.openbao import openbao
 from tests.parts.program import PATIENCE, free_ports
 from tests.parts.reverse_proxies import apache, haproxy
 from tests.parts.zygote import completed
-from tests.unit.domain.test_house_ca import new_root, sign
+from tests.unit.domain.test_private_ca import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
@@ -57,7 +57,9 @@ PAGE = list(blocks("docs/certificates/client-certificates.md"))
 [TRUST] = (one.text for one in PAGE if "update-ca" in one.text)
 [CALLER] = (yaml.safe_load(one.text) for one in PAGE if "\ncertificate:" in one.text)
 [NGINX] = (one.text for one in PAGE if one.language == "nginx")
-[HAPROXY, *APACHE] = re.findall("`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/client-certificates.md"].read_text())
+[HAPROXY, *APACHE] = re.findall(
+    "`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/client-certificates.md"].read_text()
+)
 FOLDER = "/var/lib/acme-manager-client/certificates"
 [CLIENT] = CALLER["certificate"]
 NAME = CLIENT["domain"]  # DNS does not know it

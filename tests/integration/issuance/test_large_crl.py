@@ -15,13 +15,13 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.domain.ca_hierarchy import to_pem
 from acme_manager.domain.crl_bundle import parse_crl_bundle
-from acme_manager.domain.house_ca import signing
 from acme_manager.domain.keys import common_name, read_private_key
-from acme_manager.structure import together
+from acme_manager.domain.private_ca import signing
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import together
 from tests.integration.issuance.test_revocation_survives_restore import back_up, lose_everything_and_restore, run_agent
 from tests.parts.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.keys import KeyType, describe, spki
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.crl import fetch_crl, revoked_in
+from acme_manager.util.clock import SystemClock
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv
 from tests.parts.openbao import openbao

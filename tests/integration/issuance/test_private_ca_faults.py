@@ -12,16 +12,16 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 from structlog.testing import capture_logs
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.causes import classify
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.keys import SIGNS_CERTIFICATES, KeyType, common_name, key_to_pem, make_key
 from acme_manager.domain.runbook import entry_of
 from acme_manager.errors import CertificateRejected, PrivateCaFault
+from acme_manager.services.alerts.system import troubles
 from acme_manager.services.issuers.health import IssuerHealth
-from acme_manager.services.problems.troubles import troubles
-from acme_manager.structure import Bell
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import Bell
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine, open_pki_site
 from tests.integration.site import case, leaf, names
 from tests.integration.storage.roles import set_policy

@@ -17,15 +17,15 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from prometheus_client import CollectorRegistry
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.domain.house_ca import with_request
 from acme_manager.domain.keys import KeyType, make_csr, make_key, read_private_key
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.offline_root import check_signed
-from acme_manager.services.issuers.house_ca import HouseCa
+from acme_manager.domain.private_ca import with_request
+from acme_manager.services.private_ca.builtin_ca import HouseCa
 from acme_manager.storage.vault import open_vault
+from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
 from tests.integration.issuance.test_vault_pki import SET_UP, run
 from tests.integration.site import case

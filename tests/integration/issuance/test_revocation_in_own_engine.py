@@ -14,7 +14,7 @@ from acme_manager.domain.ca_hierarchy import to_pem
 from acme_manager.domain.crl_bundle import parse_crl_bundle
 from acme_manager.domain.keys import KeyType, common_name, key_to_pem, make_key
 from acme_manager.domain.token import Scope
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 from scripts.manual import blocks
 from tests.fakes.crl_ca import CrlCa
 from tests.integration.issuance.private_ca_nodes import ISSUER_URL, CaNode, ShiftedClock, open_ca_node

@@ -20,8 +20,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from prometheus_client import CollectorRegistry
 
-from acme_manager.client.run import OK, RunResult
-from acme_manager.client.trust import expiry_warning, most_urgent_crls
+from acme_manager.agent.run import OK, RunResult
+from acme_manager.agent.trust_store import expiry_warning, most_urgent_crls
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain.ca_hierarchy import to_pem
 from acme_manager.services.backup.backup import BackupReader, BackupStart, Restoring, Saving, prefixes_of
@@ -32,7 +32,7 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.go_clock import set_clock
 from tests.parts.mutual_tls import CLIENT_ISSUER
 from tests.parts.openbao import OpenBao, openbao
-from tests.unit.client.world import Host
+from tests.unit.agent.world import Host
 
 BUILT_IN_POLICY = """
 path "sys/mounts/pki" { capabilities = ["create", "update"] }

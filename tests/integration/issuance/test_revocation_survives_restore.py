@@ -11,7 +11,7 @@ import pytest
 import trio
 from pyrage import x25519
 
-from acme_manager.client.run import OK
+from acme_manager.agent.run import OK
 from scripts.manual import blocks
 from tests.integration.site import case, eventually
 from tests.integration.storage.roles import set_policy

@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from acme_manager.clock import SystemClock
-from acme_manager.domain.house_ca import REVOKED
+from acme_manager.domain.private_ca import REVOKED
+from acme_manager.util.clock import SystemClock
 from scripts.manual import blocks
 from tests.integration.cluster.acme_recipes import run_client
 from tests.integration.site import case, eventually, leaf, names
@@ -30,7 +30,7 @@ from tests.parts.node import Node, node
 from tests.parts.openbao import OpenBao, openbao, product
 from tests.parts.program import PATIENCE, free_port
 from tests.parts.zygote import completed
-from tests.unit.domain.test_house_ca import new_root, revoked_by
+from tests.unit.domain.test_private_ca import new_root, revoked_by
 
 PAGE = list(blocks("docs/certificates/client-certificates.md"))
 SET_UP = next(one.text for one in PAGE if "secrets enable" in one.text)

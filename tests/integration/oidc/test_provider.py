@@ -11,12 +11,12 @@ import attrs
 import httpx
 import pytest
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.session import Identity
 from acme_manager.errors import LoginFailed, ProviderUnavailable
 from acme_manager.oidc.attempt import LoginAttempt, code_in, new_attempt
 from acme_manager.oidc.provider import OpenIdProvider
+from acme_manager.util.clock import SystemClock
 from tests.parts.oidc import oidc_provider
 from tests.parts.openbao import OpenBao, openbao
 from tests.parts.program import PATIENCE

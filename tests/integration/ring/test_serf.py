@@ -14,12 +14,12 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.domain.encoded import from_base64
-from acme_manager.ring.cluster import Ring, open_ring
+from acme_manager.domain.encoding import from_base64
 from acme_manager.ring.config import RingConfig
-from acme_manager.ring.join import Seed, SeedLookup
+from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.protocol.envelope import Envelope, Keyring
 from acme_manager.ring.protocol.messages import Suspect, encode
+from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.ring.types import Address

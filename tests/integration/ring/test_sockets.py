@@ -13,9 +13,9 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.errors import Unavailable
-from acme_manager.ring.cluster import Ring, open_ring
-from acme_manager.ring.join import Seed, SeedLookup
+from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.protocol.envelope import Envelope, Keyring
+from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from tests.fakes.fences import MemoryFence

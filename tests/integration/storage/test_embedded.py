@@ -21,12 +21,12 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.config.model import Common, Config, EmbeddedConfig, Flags, VaultConfig
 from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, IssuanceFailed
-from acme_manager.services.storage import open_storage, run_embedded
+from acme_manager.services.runtime.storage import open_storage, run_embedded
 from acme_manager.storage.embedded import certificates
+from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.certificates import NodeCertificate, issue
 from acme_manager.storage.embedded.decisions import Holds
 from acme_manager.storage.embedded.folder import open_storage_folder
-from acme_manager.storage.embedded.keeper import Keeper
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import AppRole, Peers, Place, StorageKeys, StorageNode
 from acme_manager.storage.embedded.supervisor import open_embedded

@@ -17,7 +17,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
-from acme_manager.services.storage import run_embedded
+from acme_manager.services.runtime.storage import run_embedded
 from tests.integration.cluster.asking import until_written
 from tests.integration.site import eventually
 from tests.integration.storage.test_embedded import FLAGS, KEY, configured, openbao, opened

@@ -11,7 +11,7 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageUnavailable
 from acme_manager.ports import Versioned
 from acme_manager.storage.vault import open_vault
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 from tests.integration.site import case, eventually
 from tests.integration.storage.roles import SHIPPED_POLICY, make_role, set_policy
 from tests.parts.openbao import OpenBao, product

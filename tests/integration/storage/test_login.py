@@ -18,7 +18,7 @@ from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.ports import Versioned
 from acme_manager.storage.login import KnownCredentials, SecretIdLife
 from acme_manager.storage.vault import VaultStorage, open_vault
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 from tests.integration.storage.roles import make_role
 from tests.parts.openbao import OpenBao
 from tests.parts.program import PATIENCE

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import parse_csr
-from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.sizes import CSR, LABELS, LIST, LIST_TEXT, NAMES, NAMES_TEXT, SECRET, SELECTION_TEXT, SERIALS
 from acme_manager.ports import PlacedOrder
-from acme_manager.ring.cluster import open_ring
+from acme_manager.ring.node import open_ring
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.services.orders.records import OrderRecord, OrderRecords
 from acme_manager.storage.vault import VaultStorage, open_vault, strings_in

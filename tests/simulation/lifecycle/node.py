@@ -10,10 +10,10 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Common
 from acme_manager.ports import Clock
-from acme_manager.services.duties import WorkerGroup, within
 from acme_manager.services.renewal.ari import AriPolling
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals
+from acme_manager.services.runtime.background_tasks import WorkerGroup, within
 from acme_manager.workers.leader import LeaderTasks
 from tests.fakes.single_node import Seat, SingleNode
 from tests.fakes.storage import MemoryStorage

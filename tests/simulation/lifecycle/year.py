@@ -25,7 +25,7 @@ from acme_manager.domain.forecast import Forecast, Kept
 from acme_manager.domain.keys import PrivateKey, fingerprint
 from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, Unavailable
 from acme_manager.ring.identity import StorageIdentity, identity_to_json
-from acme_manager.services.assembly import Services
+from acme_manager.services.wiring import Services
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -96,8 +96,10 @@ def simulate(plan: Plan) -> Outcome:
 
     # Trio starts tasks in a random order of its own; hypothesis pins it down by the same two names.
     pinned = mock.patch.object(scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True)
-    fast = mock.patch("acme_manager.structure._TURN", math.inf)  # or turns would depend on how fast this machine is
-    few = mock.patch("acme_manager.services.leader.picture._FEW", 5)  # so that many pictures are made
+    fast = mock.patch(
+        "acme_manager.util.concurrency._TURN", math.inf
+    )  # or turns would depend on how fast this machine is
+    few = mock.patch("acme_manager.services.state.index_snapshot._FEW", 5)  # so that many pictures are made
     here = mock.patch.object(trio.to_thread, "run_sync", _run_here)
     with pinned, fast, few, here, mock.patch("acme_manager.services.orders.key_reuse.make_key", make_key):
         scheduler._r.seed(plan.seed)

@@ -20,14 +20,14 @@ import trio.testing
 
 from acme_manager.config.model import ApiKey, Flags, Receiver, SecretSource
 from acme_manager.config.ui import OidcConfig, UiConfig
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.crl_bundle import parse_crl_bundle
+from acme_manager.domain.discovery import Findings, Found, facts_of
+from acme_manager.domain.host_report import Installed, Report
 from acme_manager.domain.keys import certificate_id
-from acme_manager.domain.operation import OperationKind
-from acme_manager.domain.report import Installed, Report
 from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
 from acme_manager.domain.session import Identity
-from acme_manager.domain.sighting import Findings, Found, facts_of
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import EVERY_SCOPE, Scope, Token, bearer_value, hash_secret
 from acme_manager.errors import IssuanceFailed

@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
 
 from acme_manager.domain.audit import AuditRecord, AuditSearch
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, make_key
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports import Clock
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.unit.acme_server.world import Client, House, csr_for, open_house
 
 ADMIN = {"X-API-Key": "admin"}

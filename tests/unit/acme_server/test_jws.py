@@ -11,7 +11,7 @@ from josepy.jwk import JWKEC
 
 from acme_manager.acme_server.jws import check_signature, open_envelope, read_key, text_of, thumbprint
 from acme_manager.acme_server.problems import AcmeProblem
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, make_key
 from acme_manager.issuance.jws import AccountKey
 

@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 import attrs
 import pytest
 
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.keys import KeyType, certificate_id, make_key
-from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.unit.acme_server.test_revocation import bearer, leaf, name_of, replace_all, revoke, valid

@@ -11,7 +11,7 @@ from quart import Response
 from acme_manager.acme_server.jws import decoded
 from acme_manager.api.forward import EXTENSION as FORWARDER
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, belong_together, der_integer, make_key, parse_csr
 from acme_manager.errors import StorageUnavailable
 from acme_manager.ports import IssuerFacts

@@ -24,11 +24,11 @@ from acme_manager.config.model import AcmeServerConfig, Common
 from acme_manager.domain import formats
 from acme_manager.domain.approval import Participant
 from acme_manager.domain.budget import WantedOrder
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, make_key, parse_csr
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.operation import OperationKind
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from acme_manager.acme_server.lineage import serial_in
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, certificate_id, make_key
-from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import House, der, open_house

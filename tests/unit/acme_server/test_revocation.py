@@ -19,15 +19,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from structlog.testing import capture_logs
 
 from acme_manager.acme_server.jws import decoded
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.certificate import Access, CertificateId
 from acme_manager.domain.condition import Code
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, certificate_id, der_integer, make_key
-from acme_manager.domain.operation import OperationKind
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.token import Scope
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.ca import MemoryCa
 from tests.unit.acme_server.world import Client, House, csr_for, der, open_house
 from tests.unit.services.world import MovableClock

@@ -19,7 +19,7 @@ from acme_manager.api.app import ApiSettings
 from acme_manager.api.forward import open_forwarder
 from acme_manager.api.tls import Tls
 from acme_manager.config.model import AcmeServerConfig, Flags
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, make_csr, make_key
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.request import TokenParams

@@ -15,7 +15,7 @@ from quart_trio import QuartTrio
 
 from acme_manager.api.acme_tls import Certificates
 from acme_manager.api.app import ApiSettings, PatientHTTPConnection
-from acme_manager.api.connection import ConnectionTimeouts
+from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.api.server import Door, serve
 from acme_manager.api.tls import Tls
 from acme_manager.config.model import Flags

@@ -13,7 +13,7 @@ import trio
 import trustme
 from cryptography import x509
 
-from acme_manager.api.connection import ConnectionTimeouts
+from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.config.model import Flags
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound

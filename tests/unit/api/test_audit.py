@@ -14,7 +14,7 @@ from quart_trio.testing import TrioClient
 from acme_manager.config.model import ApiKey, Common
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.token import Scope, hash_secret, split_bearer
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, Api, open_api
 

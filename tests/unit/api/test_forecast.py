@@ -10,9 +10,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.limits import Limit, Limits
-from acme_manager.domain.planning import RenewalState
-from acme_manager.domain.report import Installed, Report, Served
+from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.rate_limits import Limit, Limits
+from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.domain.token import Renewal
 from acme_manager.errors import IssuerRateLimited, IssuerUnavailable

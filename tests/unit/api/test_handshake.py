@@ -9,8 +9,8 @@ import trio
 import trustme
 from trio.testing import MockClock
 
-from acme_manager.api.connection import HandshakeFailed, _Turns, secured
-from acme_manager.connection_errors import NEEDS_CERTIFICATE, reason
+from acme_manager.api.hypercorn_connection import HandshakeFailed, _Turns, secured
+from acme_manager.net.errors import NEEDS_CERTIFICATE, reason
 
 QUICK = 0.3  # seconds; the limit under test
 SOON = 60.0

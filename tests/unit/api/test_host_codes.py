@@ -12,7 +12,7 @@ from acme_manager.domain.certificate import EVERYTHING
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_from_json
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
-from acme_manager.services.access.host_codes import host_of
+from acme_manager.services.access.enrollment import host_of
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, MovableClock, wish

@@ -8,7 +8,7 @@ import structlog.testing
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager.api.connection import ConnectionTimeouts
+from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.domain.certificate import Access, Certificate, digest_of
 from acme_manager.domain.token import Scope
 from tests.unit.api.served import SOON, open_server

@@ -3,7 +3,7 @@ from __future__ import annotations
 import h11
 import pytest
 
-from acme_manager.api.connection import Http1
+from acme_manager.api.hypercorn_connection import Http1
 
 UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
 

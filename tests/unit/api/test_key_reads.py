@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.token import Scope
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.unit.api.test_audit import BODY, audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for

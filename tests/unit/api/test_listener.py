@@ -16,8 +16,8 @@ import structlog.testing
 import trio
 import trustme
 
-from acme_manager.api.connection import ConnectionTimeouts
 from acme_manager.api.forward import REFUSED
+from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.api.request import HOP
 from acme_manager.api.tls import Tls
 from acme_manager.config.model import Flags, TlsConfig

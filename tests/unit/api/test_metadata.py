@@ -12,7 +12,7 @@ from quart import Response
 from acme_manager.api.listing import SORTABLE
 from acme_manager.domain.certificate import Access, Certificate, certificate_to_json
 from acme_manager.domain.go_json import encode
-from acme_manager.domain.planning import RenewalState
+from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api

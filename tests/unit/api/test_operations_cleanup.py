@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.api import operations
+from acme_manager.api import bulk_operations
 from acme_manager.errors import StorageDenied
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cleaning import WEB, put, secret
@@ -33,7 +33,7 @@ async def test_an_administrator_sees_what_would_be_done_and_why_and_nothing_is_d
         }
         assert api.world.ca.revoked == []
         assert [one.destroyed for one in await storage.versions(WEB)] == [False] * 3
-        monkeypatch.setattr(operations, "_LINES", 2)
+        monkeypatch.setattr(bulk_operations, "_LINES", 2)
         found = await (await api.client.get(PATH, headers=ADMIN)).get_json()
         assert (len(found["actions"]), found["complete"], found["totals"]["skip"]) == (2, False, 1)
 

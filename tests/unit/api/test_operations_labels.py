@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from acme_manager.errors import StorageDenied
-from acme_manager.services.operations import actions
+from acme_manager.services.bulk_operations import actions
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, wish
 from tests.unit.web.browser import administrator

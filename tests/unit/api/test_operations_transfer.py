@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.disclosure import Disclosure, key_of
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
 from acme_manager.errors import StorageDenied
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api

@@ -17,9 +17,9 @@ from acme_manager.api.openapi import document
 from acme_manager.api.private_ca import RestoreRevocationsParams, RetireRootParams, RevokeParams
 from acme_manager.api.teams import TeamParams
 from acme_manager.domain.certificate import CertificateParams
+from acme_manager.domain.discovery import Findings
+from acme_manager.domain.host_report import Report
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
-from acme_manager.domain.pasted import holds_private_key
-from acme_manager.domain.report import Report
 from acme_manager.domain.request import (
     HostParams,
     LabelParams,
@@ -30,7 +30,7 @@ from acme_manager.domain.request import (
     ReplaceKeyParams,
     TokenParams,
 )
-from acme_manager.domain.sighting import Findings
+from acme_manager.domain.sanitize import holds_private_key
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import ADMIN, Api, open_api

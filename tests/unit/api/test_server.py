@@ -20,15 +20,15 @@ from hypercorn.trio import serve as stock_serve
 from trio.testing import MockClock
 
 from acme_manager.api.app import ApiSettings
-from acme_manager.api.connection import ConnectionTimeouts
+from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.api.server import Door, limits_of, serve
 from acme_manager.api.tls import Tls
 from acme_manager.config.address import parse_address
 from acme_manager.config.model import Flags
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import ConfigInvalid
-from acme_manager.structure import open_listeners
-from acme_manager.trust import any_server
+from acme_manager.net.tls import any_server
+from acme_manager.util.concurrency import open_listeners
 from tests.integration.site import eventually
 from tests.parts.program import free_port
 from tests.unit.api.served import SOON, no_names, open_server, serving
@@ -206,7 +206,7 @@ async def test_fifty_idle_connections_do_not_hold_up_a_stop() -> None:
 async def test_a_request_that_meets_a_stop_on_a_kept_connection_is_answered_as_its_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("acme_manager.api.connection._LAST_CALL", SOON)
+    monkeypatch.setattr("acme_manager.api.hypercorn_connection._LAST_CALL", SOON)
     async with open_server() as server:
         used, fresh = await server.connect(), await server.connect()
         await used.send_all(HEALTH)

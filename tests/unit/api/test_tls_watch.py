@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from acme_manager.api.tls import Tls
 from acme_manager.api.tls_order import TlsWatch
 from acme_manager.config.model import Flags, TlsConfig
-from acme_manager.services.problems.troubles import troubles
+from acme_manager.services.alerts.system import troubles
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.test_tls import certify
 from tests.unit.api.world import open_api

@@ -16,7 +16,7 @@ from acme_manager.api.forward import Waits, open_forwarder
 from acme_manager.api.tls import Tls
 from acme_manager.config.model import Flags
 from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret
-from acme_manager.services.assembly import Services
+from acme_manager.services.wiring import Services
 from tests.fakes.site import build_site
 from tests.unit.services.world import World, open_world
 

@@ -10,11 +10,11 @@ import tty
 
 import pytest
 
-from acme_manager.cli import client, server
+from acme_manager.agent.subcommands import Subcommands
+from acme_manager.cli import agent, server
 from acme_manager.cli.agent_commands import AGENT
 from acme_manager.cli.commands import read_command_line
 from acme_manager.cli.server_commands import SERVER
-from acme_manager.client.subcommands import Subcommands
 
 
 def command_paths(command, names=()):
@@ -56,7 +56,7 @@ def test_help_shows_the_flags_of_the_command_and_help_all_shows_the_rest(capsys)
     assert "-ring.memberlist.join" in run_until_exit(SERVER, ["-help-all"], capsys)[1]
 
 
-@pytest.mark.parametrize("program", [server, client])
+@pytest.mark.parametrize("program", [server, agent])
 def test_version_is_a_command_and_a_flag(program, capsys):
     assert program.main(["version"]) == 0
     printed = capsys.readouterr().out
@@ -119,7 +119,7 @@ def test_eab_and_acme_key_are_the_same_command(monkeypatch, tmp_path):
 
     monkeypatch.setattr(Subcommands, "eab", record)
     for name in ("eab", "acme-key"):
-        assert client.main([name, "certbot", f"-client.config-path={tmp_path}/none.yml"]) == 0
+        assert agent.main([name, "certbot", f"-client.config-path={tmp_path}/none.yml"]) == 0
     assert calls == [["certbot"], ["certbot"]]
 
 
@@ -155,6 +155,6 @@ def test_errors_are_sentences_on_a_terminal_and_log_records_elsewhere(tmp_path, 
 
 def test_warnings_of_a_command_are_sentences_on_a_terminal(tmp_path):
     words = ["renew", f"-client.config-path={tmp_path}/none.yml", "-client.manager-token=secret"]
-    code, output = run_on_terminal(client, [*words, "-client.manager-url=ftp://127.0.0.1"])
+    code, output = run_on_terminal(agent, [*words, "-client.manager-url=ftp://127.0.0.1"])
     assert code == 1
     assert [line.partition(":")[0] for line in output.splitlines()] == ["Warning", "Error"]

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from acme_manager.cli.goflags import format_value, read_or_exit
-from acme_manager.config.flag import FlagType, flags_of
+from acme_manager.config.flag_types import FlagType, flags_of
 from acme_manager.config.model import Flags
 
 TABLE = {flag.name: flag for flag in flags_of(Flags)}

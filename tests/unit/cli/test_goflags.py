@@ -6,9 +6,9 @@ from collections.abc import Mapping
 import attrs
 import pytest
 
+from acme_manager.agent.flags import ClientFlags
 from acme_manager.cli.goflags import UsageError, flag_lines, parse, read_or_exit, split_arguments
-from acme_manager.client.flags import ClientFlags
-from acme_manager.config.flag import Flag, FlagValue, flag, flag_group, flags_of
+from acme_manager.config.flag_types import Flag, FlagValue, flag, flag_group, flags_of
 from acme_manager.config.flags import Flags
 
 GROUP = (

@@ -35,7 +35,7 @@ def fixture_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 
     def run(*words: str, answers: tuple[str, ...] = ()) -> tuple[int, str]:
         left = list(answers)
-        for function in ("builtins.input", "acme_manager.cli.dialogue.getpass"):
+        for function in ("builtins.input", "acme_manager.cli.prompts.getpass"):
             monkeypatch.setattr(function, lambda _prompt: left.pop(0))
         monkeypatch.setattr("sys.stdin.isatty", lambda: bool(answers), raising=False)
         code = init.main([f"-config-path={tmp_path}/config.yml", *words])

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.flags import ClientFlags
 from acme_manager.cli.installed import INSTALLED_CLIENT, INSTALLED_SERVER, InstalledPackage
-from acme_manager.client.flags import ClientFlags
 
 
 @pytest.fixture(name="package")

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.metrics import ClientMetrics
 from acme_manager.cli.api_key import ApiKeyFlags
 from acme_manager.cli.goflags import format_value
 from acme_manager.cli.init_questions import InitFlags
 from acme_manager.cli.invite import InviteFlags
 from acme_manager.cli.join import JoinFlags
 from acme_manager.cli.setup_host import SetupFlags
-from acme_manager.client.flags import ClientFlags
-from acme_manager.client.metrics import ClientMetrics
-from acme_manager.config.flag import flags_of
+from acme_manager.config.flag_types import flags_of
 from acme_manager.config.model import Flags
 
 DATA = Path(__file__).parents[2] / "data"

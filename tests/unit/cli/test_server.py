@@ -16,13 +16,13 @@ import ifaddr
 import pytest
 import trio
 
-from acme_manager import app, plugins
+from acme_manager import app, plugin_runner
 from acme_manager.cli import backup, server
 from acme_manager.cli import offline as cleanup
 from acme_manager.config.model import Config, Flags
 from acme_manager.dev import run as dev_run
 from acme_manager.errors import Complaint, ConfigInvalid, StorageUnavailable
-from tests.unit.ring.test_join import adapter
+from tests.unit.ring.test_seeds import adapter
 
 CONFIG = """
 common: {rootpath_account: /var/lib/acme-manager}
@@ -178,8 +178,8 @@ def test_config_check_refuses_members_of_storage_without_this_node(
 def test_config_check_starts_the_program_of_a_provider(
     config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    copy = Path(shutil.copy(plugins.plugin_file("exec"), config.parent))
-    monkeypatch.setattr(plugins, "_FOLDERS", (config.parent, *plugins._FOLDERS))
+    copy = Path(shutil.copy(plugin_runner.plugin_file("exec"), config.parent))
+    monkeypatch.setattr(plugin_runner, "_FOLDERS", (config.parent, *plugin_runner._FOLDERS))
     monkeypatch.setenv("EXEC_PATH", "/usr/bin/true")
     config.write_text(CONFIG.replace('/dir"', '/dir", dns_challenge: exec'))
     assert server.main(["-config-check"]) == 0

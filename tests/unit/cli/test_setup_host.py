@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from acme_manager.agent.run import RunResult
+from acme_manager.agent.server.client import HostCode
 from acme_manager.cli import setup_host
-from acme_manager.client.run import RunResult
-from acme_manager.client.server.manager import HostCode
 from acme_manager.setup.agent import AgentPlaces, SetUpFacts, kept
 from acme_manager.setup.web_servers import change, nginx
 from acme_manager.setup.web_servers.change import WebServer

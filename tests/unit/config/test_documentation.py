@@ -14,8 +14,8 @@ from acme_manager.config import environment
 from acme_manager.config.load import load
 from acme_manager.config.model import Common
 from acme_manager.config.schema import keys_of
-from acme_manager.domain import limits
-from acme_manager.domain.limits import PRESETS
+from acme_manager.domain import rate_limits
+from acme_manager.domain.rate_limits import PRESETS
 from acme_manager.errors import ConfigInvalid
 from scripts.reference import SECTIONS
 
@@ -35,7 +35,7 @@ def rows(heading: str) -> dict[str, list[str]]:
 @pytest.mark.parametrize("name", PRESETS)
 def test_the_presets_of_limits_are_documented_with_their_figures(name: str) -> None:
     preset = PRESETS[name]
-    figures = [str(preset.of(kind) or "none") for kind in limits.LimitKind]
+    figures = [str(preset.of(kind) or "none") for kind in rate_limits.LimitKind]
     assert f"| {name} | {' | '.join(figures)} | {preset.renewals_exempt} |\n" in DOCUMENT
 
 

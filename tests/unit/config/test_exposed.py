@@ -11,11 +11,11 @@ from tempfile import TemporaryDirectory
 import pytest
 import yaml
 
-from acme_manager.client.config.load import load_client
+from acme_manager.agent.config.load import load_client
 from acme_manager.config.flags import Flags
 from acme_manager.config.load import Sources
-from acme_manager.config.objections import exposed, has_secrets
-from tests.unit.config.test_objections import CLEAN
+from acme_manager.config.warnings import exposed, has_secrets
+from tests.unit.config.test_warnings import CLEAN
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import yaml
 from acme_manager.config.flags import Flags
 from acme_manager.config.load import Sources, load
 from acme_manager.config.model import Common, Config, IssuerConfig, Plugin, VaultConfig
-from acme_manager.domain.limits import PRESETS, Exempt, Limit
+from acme_manager.domain.rate_limits import PRESETS, Exempt, Limit
 from acme_manager.errors import ConfigInvalid
 
 MINIMAL: dict[str, Any] = {

@@ -12,8 +12,8 @@ import yaml
 
 from acme_manager.config.load import load
 from acme_manager.config.model import Plugin
-from acme_manager.confined import run
 from acme_manager.errors import ConfigInvalid
+from acme_manager.sandbox import run
 
 
 class File:

@@ -13,7 +13,6 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import Common, Config, DnsConfig, IssuerConfig, Plugin, VaultConfig
-from acme_manager.confined.masking import Mask
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import Descriptions, PluginProvider, PluginSource, read_description, read_refusal
@@ -22,8 +21,9 @@ from acme_manager.dns.registry import BuiltIn, Registry, sources_of
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.domain.causes import classify
 from acme_manager.errors import LEADERS_LOG, ConfigInvalid, DnsFailed, InvalidRequest
-from acme_manager.plugins import read_object
-from acme_manager.structure import KeyedLocks, background
+from acme_manager.plugin_runner import read_object
+from acme_manager.sandbox.masking import Mask
+from acme_manager.util.concurrency import KeyedLocks, background
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner
 from tests.parts.program import PATIENCE

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import Plugin
 from acme_manager.dns.plugin import PluginProvider, read_description
 from acme_manager.errors import DnsFailed
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from scripts.manual import blocks
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner

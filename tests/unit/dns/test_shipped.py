@@ -14,7 +14,7 @@ from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import PluginProvider
 from acme_manager.dns.registry import read_variables, web_variables
 from acme_manager.errors import ConfigInvalid
-from acme_manager.plugins import INTERPRETER, plugin_file
+from acme_manager.plugin_runner import INTERPRETER, plugin_file
 from acme_manager.shipped_plugin import SHIPPED, Shipped
 from tests.integration.dns.shipped import shipped_source
 

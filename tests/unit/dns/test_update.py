@@ -5,8 +5,8 @@ import dns.tsig
 import dns.update
 import pytest
 
-from acme_manager.clock import SystemClock
 from acme_manager.dns.rfc2136 import ALGORITHMS, sign, write_update
+from acme_manager.util.clock import SystemClock
 
 NAME = "_acme-challenge.www.example.test"
 

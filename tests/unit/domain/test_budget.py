@@ -19,9 +19,9 @@ from acme_manager.domain.budget import (
     succeed,
     wait,
 )
-from acme_manager.domain.limits import Limit, LimitKind, Limits
+from acme_manager.domain.clock_skew import SKEW
 from acme_manager.domain.names import parse_san
-from acme_manager.domain.noted import SKEW
+from acme_manager.domain.rate_limits import Limit, LimitKind, Limits
 from acme_manager.errors import Problem
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from acme_manager import errors
 from acme_manager.domain.causes import Cure, after_failure, backoff, classify, without_failures
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.planning import NOTHING_KNOWN
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN
 
 DAY = 86400.0
 CERTIFICATE = Certificate(owner="o", issuer="i", domain="a.example")

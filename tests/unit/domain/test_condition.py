@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.condition import SHOWN_FOR, Attempt, Code, ConditionFacts, Remedy, Tone, attempt_from_json
-from acme_manager.domain.judging import condition, failed_request
-from acme_manager.domain.planning import Life, RenewalPlan, RenewalState, client_late
-from acme_manager.domain.report import HostUse
+from acme_manager.domain.condition_rules import condition, failed_request
+from acme_manager.domain.host_report import HostUse
+from acme_manager.domain.renewal_plan import Life, RenewalPlan, RenewalState, client_late
 from acme_manager.domain.runbook import runbook
 from acme_manager.services.catalogue.views import timeline
 

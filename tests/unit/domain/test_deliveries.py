@@ -6,8 +6,7 @@ import attrs
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from acme_manager.domain.condition import Tone
-from acme_manager.domain.notices import (
+from acme_manager.domain.alerts import (
     DIGEST,
     Ledger,
     Outcome,
@@ -22,6 +21,7 @@ from acme_manager.domain.notices import (
     rests,
     settled,
 )
+from acme_manager.domain.condition import Tone
 
 MINUTE, DAY = 60.0, 86400.0
 SENT, SILENT = Outcome(reached=True), Outcome(reached=False)

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.client.config.model import ClientConfig, CommonSection, ListedNames, WantedCertificate
-from acme_manager.client.planning import Situation, StepKind, plan
-from acme_manager.client.server.manager import as_requested, params_of
+from acme_manager.agent.config.model import ClientConfig, CommonSection, ListedNames, WantedCertificate
+from acme_manager.agent.planning import Situation, StepKind, plan
+from acme_manager.agent.server.client import as_requested, params_of
 from acme_manager.config.schema import structure
 from acme_manager.domain.audit import AuditSearch
 from acme_manager.domain.certificate import FURTHER, certificate_from_json, certificate_to_json
-from acme_manager.domain.installation import entry_of
+from acme_manager.domain.service_snippets import entry_of
 from tests.unit.api.test_audit import open_audited
 from tests.unit.web.browser import administrator
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from acme_manager.client.comparing import differences, wish_of
-from acme_manager.client.config.load import load_client
-from acme_manager.client.server.manager import params_of
+from acme_manager.agent.config.load import load_client
+from acme_manager.agent.diff import differences, wish_of
+from acme_manager.agent.server.client import params_of
 from acme_manager.config.model import IssuerConfig
 from acme_manager.config.schema import structure
 from acme_manager.domain.certificate import Certificate

@@ -42,7 +42,7 @@ from acme_manager.domain.keys import (
     usable_until,
 )
 from acme_manager.domain.names import parse_identifier, parse_san
-from acme_manager.domain.pasted import csr_as_sent
+from acme_manager.domain.sanitize import csr_as_sent
 from acme_manager.errors import InvalidRequest
 
 KEY = make_key(KeyType.EC256)

@@ -14,7 +14,7 @@ from acme_manager.domain.keys import SIGNS_CERTIFICATES, common_name
 from acme_manager.domain.offline_root import check_signed
 from acme_manager.errors import InvalidRequest
 from tests.fakes.crl_ca import CrlCa
-from tests.unit.domain.test_house_ca import WITHOUT_LISTS, new_root, revoked_by
+from tests.unit.domain.test_private_ca import WITHOUT_LISTS, new_root, revoked_by
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 DAY = timedelta(days=1)

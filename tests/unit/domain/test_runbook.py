@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from acme_manager import errors
 from acme_manager.api.problem_kinds import kind_of
 from acme_manager.domain import causes
-from acme_manager.domain.report import HostUse
+from acme_manager.domain.host_report import HostUse
 from acme_manager.domain.runbook import Entry, entry_of, link_to, runbook, sections
 from acme_manager.web.manual import rendered
 from scripts.runbook import GENERATED
@@ -19,9 +19,9 @@ from scripts.runbook import GENERATED
 ROOT = Path(__file__).parents[3]
 FILES_THAT_CAUSE_ALERTS = (
     "unit/web/test_troubles.py",
-    "unit/web/test_home.py",
-    "unit/services/problems/test_host_problems.py",
-    "unit/services/problems/test_crl_expiry.py",
+    "unit/web/test_overview.py",
+    "unit/services/alerts/test_host_problems.py",
+    "unit/services/alerts/test_crl_expiry.py",
     "unit/services/dane/test_tlsa_monitor.py",
     "integration/test_troubles.py",
     "integration/issuance/test_identity_scan.py",

@@ -10,10 +10,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.http_stores import S3Config
 from acme_manager.errors import ChallengeFailed
 from acme_manager.http01.s3 import S3, S3Credentials, escaped, settled, signed
+from acme_manager.util.clock import SystemClock
 
 KEY = S3Credentials("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
 AT = datetime(2013, 5, 24, tzinfo=UTC)

@@ -9,15 +9,15 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain import limits
-from acme_manager.domain.limits import Speed, speed_for
+from acme_manager.domain import rate_limits
+from acme_manager.domain.rate_limits import Speed, speed_for
 from tests.unit.issuance.bench import issue, make_request, opened
 from tests.unit.issuance.fake_ca import FakeCa
 
 
 @pytest.fixture
 def few_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(limits._SPEEDS, "ca.test", Speed(100, 100, {"revokeCert": 2}))
+    monkeypatch.setitem(rate_limits._SPEEDS, "ca.test", Speed(100, 100, {"revokeCert": 2}))
 
 
 @pytest.mark.usefixtures("few_revocations")
@@ -62,7 +62,7 @@ async def test_many_orders_at_once_ask_for_no_more_nonces_than_lets_encrypt_give
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     known = speed_for("acme-v02.api.letsencrypt.org")
-    monkeypatch.setitem(limits._SPEEDS, "ca.test", Speed(known.most, known.most, known.apart))
+    monkeypatch.setitem(rate_limits._SPEEDS, "ca.test", Speed(known.most, known.most, known.apart))
     ca, asked = FakeCa(), Counter[int]()
 
     def count(request: httpx.Request) -> None:

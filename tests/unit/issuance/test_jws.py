@@ -10,7 +10,7 @@ from acme.jws import JWS
 from cryptography.hazmat.primitives.asymmetric import dsa, ec, ed25519, rsa
 from josepy.jwk import JWK, JWKOct
 
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.encoding import b64
 from acme_manager.issuance.jws import AccountKey, bind_external_account
 
 KEYS = {

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.causes import Cure, classify
 from acme_manager.domain.keys import belong_together, certificate_id
-from acme_manager.domain.limits import speed_for
+from acme_manager.domain.rate_limits import speed_for
 from acme_manager.errors import AccountRefused, AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from tests.fakes.csr import for_clients
 from tests.fakes.storage import MemoryStorage

@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.keys import KeyType, general_name, make_csr, make_key
 from acme_manager.domain.names import parse_san
@@ -23,6 +22,7 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports import OrderRequest
+from acme_manager.util.clock import SystemClock
 
 KEY, NAME = make_key(KeyType.EC256), x509.Name([])
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.parts import tls
 from tests.parts.faults import Answer, Cut, Delay, FaultProxy, HangUp, Hold, Reply, SpoilNonce, busy, fault_proxy
 from tests.parts.program import PATIENCE

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from acme_manager.plugins import plugin_file
+from acme_manager.plugin_runner import plugin_file
 from tests.parts.preloaded import preloaded
 from tests.unit.plugins import helpers
 

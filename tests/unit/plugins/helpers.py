@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.plugins import plugin_file
+from acme_manager.plugin_runner import plugin_file
 
 NAME = "_acme-challenge.www.example.test."
 VALUE = "v" * 43

@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from acme_manager.structure import together
+from acme_manager.util.concurrency import together
 from tests.parts.dns_apis import AcmeDns, acme_dns
 from tests.parts.faults import Answer, FaultProxy
 from tests.unit.plugins.helpers import NAME, VALUE, Outcome, Zones, good, run

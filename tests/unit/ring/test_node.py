@@ -16,8 +16,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.domain import formats
 from acme_manager.errors import Conflict, InvalidRequest, NoQuorum, NotFound, NotLeader, StorageDenied, Unavailable
-from acme_manager.ring.cluster import Ring, open_ring
 from acme_manager.ring.config import RingConfig
+from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.protocol.envelope import Envelope, Keyring
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.shared_map.entries import MAX_VALUE

@@ -32,7 +32,7 @@ from acme_manager.ring.settings import RingSettings
 from acme_manager.ring.shared_map.entries import GapDetector, Stamp
 from acme_manager.ring.transport import Reply, Wire
 from acme_manager.ring.types import Address, BadPacket, Member, MemberStatus, SendPacket
-from acme_manager.structure import Alarm
+from acme_manager.util.concurrency import Alarm
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork

@@ -12,7 +12,7 @@ from acme_manager.ring.election.fence import Fence
 from acme_manager.ring.identity import Mark, StorageIdentity
 from acme_manager.ring.protocol.meta import UNKNOWN, ClusterOrigin, encode_meta
 from acme_manager.ring.types import Member
-from acme_manager.services.watches import strangers
+from acme_manager.services.health.monitors import strangers
 from tests.fakes.fences import MemoryFence
 from tests.unit.ring.world import Running, World, restart, until, virtually
 

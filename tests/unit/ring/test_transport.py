@@ -15,7 +15,7 @@ import trio
 from acme_manager.ring import transport as module
 from acme_manager.ring.transport import Handler, UdpTcpTransport
 from acme_manager.ring.types import Address
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.clock import virtual_clock
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
 

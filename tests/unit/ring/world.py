@@ -11,8 +11,8 @@ import attrs
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.ring.cluster import Ring, open_ring
-from acme_manager.ring.join import Seed, SeedLookup
+from acme_manager.ring.node import Ring, open_ring
+from acme_manager.ring.seeds import Seed, SeedLookup
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.types import Address
 from tests.fakes.clock import virtual_clock

@@ -12,14 +12,14 @@ import attrs
 
 from acme_manager.config.model import Common, IssuerConfig
 from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.planning import NOTHING_KNOWN, RenewalState
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.renewal_plan import NOTHING_KNOWN, RenewalState
 from acme_manager.domain.times import format_time, milliseconds, rfc3339
 from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.settings import Settings
-from acme_manager.services.state import State
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.state import State
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, MovableClock, base_of, settings_with

@@ -13,7 +13,7 @@ import trio
 from acme_manager.config.model import Flags
 from acme_manager.domain.cleanup import CleanupAction, Decision
 from acme_manager.domain.keys import describe
-from acme_manager.services.cleanup import Cleanup, Secret
+from acme_manager.services.certificates.cleanup import Cleanup, Secret
 from tests.fakes import secrets
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, MovableClock, World, open_world

@@ -9,14 +9,14 @@ from typing import Any
 import attrs
 import trio
 
+from acme_manager.domain.bulk_operation import Operation, OperationKind
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.operation import Operation, OperationKind
 from acme_manager.domain.request import OperationParams
 from acme_manager.services.activity.host_reports import HOSTS
-from acme_manager.services.duties import WorkerGroup, within
-from acme_manager.services.operations.runs import OperationRuns, Revoking
-from acme_manager.services.operations.survey import OperationProgress
-from acme_manager.structure import background
+from acme_manager.services.bulk_operations.progress import OperationProgress
+from acme_manager.services.bulk_operations.runs import OperationRuns, Revoking
+from acme_manager.services.runtime.background_tasks import WorkerGroup, within
+from acme_manager.util.concurrency import background
 from tests.unit.services.renewing import Renewing, open_renewing
 from tests.unit.services.world import ALICE, wish
 

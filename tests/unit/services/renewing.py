@@ -15,10 +15,10 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import Common
 from acme_manager.domain.budget import WantedOrder
 from acme_manager.ports import IssuerFacts
-from acme_manager.services.duties import Loop, WorkerGroup, WorkerRuns, within
 from acme_manager.services.renewal.ari import AriPolling, note_moved
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals
+from acme_manager.services.runtime.background_tasks import Loop, WorkerGroup, WorkerRuns, within
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, World, open_world, with_limits, worker_metrics

@@ -8,8 +8,8 @@ from datetime import timedelta
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.operation import OperationKind, OperationState
-from acme_manager.domain.planning import RenewalState
+from acme_manager.domain.bulk_operation import OperationKind, OperationState
+from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.errors import IssuerUnavailable

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager import structure
 from acme_manager.domain.certificate import Access, Certificate
-from acme_manager.services import shared
-from acme_manager.services.state import State
+from acme_manager.services.state import tables
+from acme_manager.services.state.state import State
+from acme_manager.util import concurrency
 from tests.fakes.single_node import SingleNode
 
 NAMES = (
@@ -58,7 +58,7 @@ def test_a_limited_token_finds_what_a_look_at_everything_finds(seed: int) -> Non
 
 
 async def test_an_index_that_is_made_in_small_steps_has_what_changes_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(structure, "_TURN", 0.0)
+    monkeypatch.setattr(concurrency, "_TURN", 0.0)
     state, access = State(SingleNode()), Access("alice", ("*.example",))
     for number in range(100):
         one = certificate(f"{number}.example")
@@ -81,8 +81,8 @@ async def test_an_index_that_is_made_in_small_steps_has_what_changes_meanwhile(m
 async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_to_date(
     access: Access, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(structure, "_TURN", 0.0)
-    monkeypatch.setattr(shared, "_MANY", 10)
+    monkeypatch.setattr(concurrency, "_TURN", 0.0)
+    monkeypatch.setattr(tables, "_MANY", 10)
     state, chance = State(SingleNode()), random.Random(7)
 
     def change() -> None:
@@ -113,7 +113,7 @@ async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_t
 
 
 async def test_a_search_while_an_index_is_made_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(structure, "_TURN", 0.0)
+    monkeypatch.setattr(concurrency, "_TURN", 0.0)
     state, access = State(SingleNode()), Access("alice", ("*.example",))
     for number in range(10):
         one = certificate(f"{number}.example")

@@ -13,9 +13,9 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import Common, DnsConfig, DnsCredentials, IssuerConfig, Plugin
 from acme_manager.dns.registry import BuiltIn, LegoSource, Registry, sources_of
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
-from acme_manager.services.base import Base
-from acme_manager.services.health import ProviderWatch
-from acme_manager.services.state import State
+from acme_manager.services.health.checks import ProviderWatch
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.state import State
 from tests.fakes.plugins import plugin, plugin_runner
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.cataloguing import certificate

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from acme_manager import structure
-from acme_manager.services.shared import Table
-from acme_manager.structure import Checkpoints
+from acme_manager.services.state.tables import Table
+from acme_manager.util import concurrency
+from acme_manager.util.concurrency import Checkpoints
 
 _KEYS = [f"{owner}/{number}" for owner in ("a", "a-b", "a.b", "a0", "b") for number in range(9)]
 
@@ -40,6 +40,6 @@ async def test_records_may_change_while_they_are_sorted(monkeypatch: pytest.Monk
     for _ in range(60):
         change(table, chance)
     monkeypatch.setattr(Checkpoints, "take", others_run)
-    monkeypatch.setattr(structure, "_TURN", 0.0)
+    monkeypatch.setattr(concurrency, "_TURN", 0.0)
     await table.sort()
     assert_in_order(table)

@@ -10,8 +10,8 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.errors import IssuerUnavailable, NoQuorum, NotAuthenticated, NotFound, RateLimited
+from acme_manager.services.access.invitations import Invitations
 from acme_manager.services.access.tokens import TokenExpiry
-from acme_manager.services.invitations import Invitations
 from acme_manager.services.leader.differences import Resync, StorageRollbacks
 from acme_manager.services.limits.rate_limits import RequestLimit, spend
 from tests.fakes.ca import MemoryCa
@@ -22,7 +22,7 @@ from tests.unit.acme_server.test_audit import open_audited
 from tests.unit.services.certificates.test_revocation import EXAMPLE, LEFT, unrevoked
 from tests.unit.services.cleaning import open_cleaning, secret
 from tests.unit.services.cleanup.test_run import stored
-from tests.unit.services.notifications.test_teller import scene, teller
+from tests.unit.services.notifications.test_dispatcher import scene, teller
 from tests.unit.services.operating import open_operating
 from tests.unit.services.orders import test_left_records as left
 from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, open_world, token_wish, wish

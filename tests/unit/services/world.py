@@ -18,33 +18,33 @@ from acme_manager.config.model import Common, Config, DnsConfig, Flags, IssuerCo
 from acme_manager.dns.plugin import Descriptions
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.limits import PRESETS
+from acme_manager.domain.rate_limits import PRESETS
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, hash_secret
-from acme_manager.plugins import PluginMetrics, PluginRunner
+from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports import Clock, Storage
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.activity.counters import Counters
-from acme_manager.services.assembly import Services, make_services
 from acme_manager.services.audit.log import Audit, AuditMetrics
-from acme_manager.services.base import Base, NodeContext
+from acme_manager.services.bulk_operations.actions import Operations
 from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.jobs import Jobs
-from acme_manager.services.certificates.removal import Removal
-from acme_manager.services.duties import WorkerRuns
+from acme_manager.services.certificates.deletion import Removal
 from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
 from acme_manager.services.issuers.solvers import HttpChallenges, Responders
 from acme_manager.services.leader.reconciler import Reconciler
 from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.limits.rate_limits import RateLimits
-from acme_manager.services.operations.actions import Operations
 from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.preflight.check import Preflight
-from acme_manager.services.settings import Settings
-from acme_manager.services.state import State
-from acme_manager.structure import Bell, background
+from acme_manager.services.runtime.background_tasks import WorkerRuns
+from acme_manager.services.runtime.dependencies import Base, NodeContext
+from acme_manager.services.runtime.jobs import Jobs
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.state import State
+from acme_manager.services.wiring import Services, make_services
+from acme_manager.util.concurrency import Bell, background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from acme_manager.domain.installation import CADDY, HAPROXY, NGINX
-from acme_manager.files import read_text
+from acme_manager.domain.service_snippets import CADDY, HAPROXY, NGINX
 from acme_manager.setup.agent import AgentPlaces
+from acme_manager.util.files import read_text
 
 PROXY, SECRET = "http://proxy.test:3128", "http://user:secret@proxy.test:3128"
 

@@ -15,12 +15,12 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.config.model import Common, DnsCredentials, Plugin
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.operation import OperationKind
-from acme_manager.domain.planning import RenewalState, Suggestion
-from acme_manager.domain.report import Installed, Report, Served
+from acme_manager.domain.discovery import Findings, Found, facts_of
+from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.request import OperationParams
-from acme_manager.domain.sighting import Findings, Found, facts_of
 from acme_manager.domain.times import rfc3339
 from acme_manager.domain.token import Scope, Token, hash_secret
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca

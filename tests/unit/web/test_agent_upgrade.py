@@ -7,12 +7,12 @@ import subprocess
 
 import pytest
 
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.run import Runner
 from acme_manager.build import AgentPackages, is_older_version
 from acme_manager.cli.upgrade_agent import UpgradeRefused, fetch_script
-from acme_manager.client.flags import ClientFlags
-from acme_manager.client.run import Runner
-from acme_manager.domain.report import Report
-from acme_manager.metrics import new_registry
+from acme_manager.domain.host_report import Report
+from acme_manager.observability.metrics import new_registry
 from tests.unit.api.world import open_api
 from tests.unit.web.browser import administrator
 

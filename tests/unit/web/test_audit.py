@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import acme_manager
-from acme_manager.api.observe import WRONG_KEY
+from acme_manager.api.middleware import WRONG_KEY
 from acme_manager.domain.audit import EVENTS, KEY_READ
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import UiConfig
 from acme_manager.domain.certificate import EVERYTHING, Certificate
-from acme_manager.domain.planning import RenewalState, Suggestion
-from acme_manager.domain.report import Installed, Report, Served
+from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.times import milliseconds, rfc3339
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed, StorageUnavailable

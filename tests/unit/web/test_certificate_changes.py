@@ -10,7 +10,7 @@ import attrs
 
 from acme_manager.api.forward import Waits
 from acme_manager.domain.certificate import EVERYTHING, CertificateId, StoredCertificate
-from acme_manager.domain.report import Installed, Report, Served
+from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.request import Reason
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerUnavailable

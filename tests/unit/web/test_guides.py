@@ -9,10 +9,10 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from acme_manager.client.config.load import load_client
+from acme_manager.agent.config.load import load_client
 from acme_manager.domain.certificate import API, EVERYTHING, OWNER, Certificate, quoted
 from acme_manager.domain.chain import Link
-from acme_manager.domain.installation import FOLDER
+from acme_manager.domain.service_snippets import FOLDER
 from acme_manager.domain.token import Scope
 from acme_manager.web.guides import Guide, ServerEndpoint, guides
 from tests.parts.program import find_program

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from acme_manager.domain.certificate import EVERYTHING
-from acme_manager.domain.report import Report
+from acme_manager.domain.host_report import Report
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api

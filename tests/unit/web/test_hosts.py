@@ -5,7 +5,7 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.report import Foreign, Installed, Report, Served
+from acme_manager.domain.host_report import Foreign, Installed, Report, Served
 from acme_manager.domain.times import rfc3339
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api

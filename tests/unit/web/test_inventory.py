@@ -6,7 +6,7 @@ import csv
 from collections.abc import Iterator
 
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner

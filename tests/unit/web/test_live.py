@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.api.connection import ConnectionTimeouts
+from acme_manager.api.hypercorn_connection import ConnectionTimeouts
 from acme_manager.services.activity.signals import TOPICS
 from acme_manager.web import live
 from acme_manager.web.site import HEADERS

@@ -15,8 +15,8 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
+from acme_manager.web.bulk_operations import Draft
 from acme_manager.web.forms import Form
-from acme_manager.web.operations import Draft
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, token_wish, wish
 from tests.unit.web.browser import Browser, administrator, owner

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.domain.notices import Trouble
+from acme_manager.domain.alerts import Trouble
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import MovableClock

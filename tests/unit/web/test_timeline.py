@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.services.catalogue.views import Day, Timeline
 from acme_manager.web.certificate import LENGTH, TimelineBar
-from acme_manager.web.home import FRAME, Histogram
+from acme_manager.web.overview import FRAME, Histogram
 
 ISSUED = datetime(2026, 11, 1, tzinfo=UTC)
 

@@ -1,4 +1,5 @@
-"""Troubles of docs/operations/alert-runbooks.md that take no real parts: each is told with what helps, until it was mended.
+"""Troubles of docs/operations/alert-runbooks.md that take no real parts: each is told with what helps, until it was
+mended.
 
 Those that do are in tests/integration/test_troubles.py.
 """
@@ -17,17 +18,17 @@ import pytest
 
 from acme_manager import errors
 from acme_manager.domain.disclosure import Disclosure, key_of
-from acme_manager.domain.report import Installed, Report, Served
+from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.runbook import entry_of, link_to
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope, expiry_text
 from acme_manager.errors import Problem
 from acme_manager.issuance.documents import CaBroken
+from acme_manager.services.alerts.system import troubles
 from acme_manager.services.backup.backup import BackupNote
-from acme_manager.services.problems.troubles import troubles
-from acme_manager.services.readiness import Findings
+from acme_manager.services.health.monitors import encryption, strangers
+from acme_manager.services.health.readiness import Findings
 from acme_manager.services.renewal.ari import MovedWindows, moved_windows
-from acme_manager.services.watches import encryption, strangers
 from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.test_forecast import issued
@@ -165,7 +166,7 @@ PARTS = (
     *("issuers", "members", "clock", "deletions", "storage move", "tls", "storage disk", "dns route53", "plugin quota"),
     *("certificate acme.example.com", "expiry server certificate", "crl pki"),
 )
-"""What nodes look at; tests/unit/services/test_watches.py and others bring it about."""
+"""What nodes look at; tests/unit/services/health/test_monitors.py and others bring it about."""
 
 
 @attrs.frozen

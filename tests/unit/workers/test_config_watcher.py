@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
 from acme_manager.errors import Complaint, ConfigInvalid
-from acme_manager.services.settings import Replacement, Settings
-from acme_manager.structure import Bell
+from acme_manager.services.runtime.settings import Replacement, Settings
+from acme_manager.util.concurrency import Bell
 from acme_manager.workers.config_watcher import ConfigWatcher
 from tests.unit.services.world import audit_on
 

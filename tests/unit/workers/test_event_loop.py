@@ -9,7 +9,7 @@ import trio.testing
 from prometheus_client import CollectorRegistry, Histogram
 from structlog.testing import capture_logs
 
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from acme_manager.workers.process import measure_delay, spare_records
 from tests.bench import machine
 from tests.bench.event_loop import longest_steps

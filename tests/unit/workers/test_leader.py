@@ -9,10 +9,10 @@ from structlog.testing import capture_logs
 
 from acme_manager.domain.times import milliseconds
 from acme_manager.ports import Versioned
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from acme_manager.workers.leader import LeaderTasks
 from tests.unit.services.cleaning import WEB, open_cleaning, put, secret
-from tests.unit.services.leader.test_picture import with_picture
+from tests.unit.services.state.test_index_snapshot import with_picture
 from tests.unit.services.world import open_world, worker_runs
 
 
@@ -46,7 +46,7 @@ async def test_a_new_leader_keeps_to_the_pace_of_the_last_one(ago: timedelta, wa
 async def test_after_a_start_from_the_picture_deletions_are_remembered_until_all_secrets_were_compared(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr("acme_manager.services.leader.picture._FEW", 1)
+    monkeypatch.setattr("acme_manager.services.state.index_snapshot._FEW", 1)
     storage, compared = await with_picture(), list[int]()
     await storage.purge("certificates/alice/n1")
     get = storage.get

@@ -4,8 +4,8 @@ import trio
 import trio.testing
 
 from acme_manager.config.model import Common
-from acme_manager.services.readiness import Findings, Health
-from acme_manager.systemd import Systemd
+from acme_manager.services.health.readiness import Findings, Health
+from acme_manager.util.systemd import Systemd
 from acme_manager.workers.process import keep_systemd_informed
 from tests.fakes.clock import elapsed
 from tests.unit.services.world import settings_with

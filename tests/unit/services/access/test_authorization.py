@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.operation import OperationKind
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.request import OperationParams, RenewParams
 from acme_manager.domain.restrictions import administrator_for
 from acme_manager.domain.team import Team

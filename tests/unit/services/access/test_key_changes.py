@@ -4,8 +4,8 @@ import attrs
 
 from acme_manager.config.model import ApiKey, Common
 from acme_manager.domain.audit import AuditSearch
-from acme_manager.services.access.assembly import KeyChanges
-from acme_manager.structure import background
+from acme_manager.services.access.wiring import KeyChanges
+from acme_manager.util.concurrency import background
 from tests.unit.services.world import open_world
 
 ANNA, BOB = ApiKey(hash="1" * 64, purpose="Anna, laptop"), ApiKey(hash="2" * 64, purpose="Bob, phone")

@@ -6,10 +6,9 @@ from functools import partial
 import attrs
 import pytest
 
-from acme_manager.clock import SystemClock
 from acme_manager.config.model import Common, Config, VaultConfig
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.settings import (
+from acme_manager.services.runtime.settings import (
     Follower,
     KnownReplacements,
     ReplacedKeys,
@@ -18,6 +17,7 @@ from acme_manager.services.settings import (
     with_replacement,
 )
 from acme_manager.storage import keys
+from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 
 OLD, NEW = "1" * 64, "2" * 64

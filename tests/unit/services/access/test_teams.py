@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.operation import OperationKind
+from acme_manager.domain.bulk_operation import OperationKind
 from acme_manager.domain.request import OperationParams, RenewParams
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope

@@ -10,7 +10,7 @@ import pytest
 from acme_manager.domain import formats
 from acme_manager.domain.token import Token, bearer_value, hash_secret, token_to_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
-from acme_manager.services.problems.troubles import Trouble
+from acme_manager.services.alerts.system import Trouble
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import NOW, MovableClock, World, open_world, token_wish
 

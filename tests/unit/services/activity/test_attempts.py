@@ -13,7 +13,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.errors import DnsFailed, IssuanceFailed, Problem
 from acme_manager.ports import Step
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
 from tests.unit.dns.fakes import MemoryProvider

@@ -11,12 +11,12 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager import structure
 from acme_manager.domain.certificate import Access, Certificate, digest_of
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Token
 from acme_manager.services.activity.signals import Changes
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
+from acme_manager.util import concurrency
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import NOW, FixedClock
 
@@ -169,7 +169,7 @@ async def test_a_limited_token_waits_for_what_it_covers(node: Node, autojump_clo
 async def test_a_first_digest_that_is_made_in_small_steps_has_what_changes_meanwhile(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(structure, "_TURN", 0.0)
+    monkeypatch.setattr(concurrency, "_TURN", 0.0)
     node.keep(*(certificate(f"a{number}.example") for number in range(100)))
     access = Access("alice", ("a*",))
     async with trio.open_nursery() as nursery:

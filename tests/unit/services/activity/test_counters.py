@@ -14,8 +14,8 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.ports import Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, Counters, Labels
-from acme_manager.services.state import State
-from acme_manager.structure import background
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import ALICE, MovableClock, open_world, wish
 

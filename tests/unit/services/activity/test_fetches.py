@@ -7,7 +7,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.services.activity.fetches import Fetches
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
 from tests.fakes.single_node import Seat, SingleNode
 from tests.unit.services.world import NOW, MovableClock
 

@@ -9,7 +9,7 @@ import pytest
 import structlog.testing
 
 from acme_manager.config.model import Common
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.activity.host_reports import HostRecords, Reports
 from tests.fakes.single_node import SingleNode

@@ -10,7 +10,7 @@ import structlog.testing
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.report import HostUse, Installed, Report, Served
+from acme_manager.domain.host_report import HostUse, Installed, Report, Served
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity import host_reports as module

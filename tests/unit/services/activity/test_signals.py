@@ -15,8 +15,8 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from acme_manager.errors import IssuerUnavailable
 from acme_manager.services.activity.signals import CLUSTER, ISSUERS, Signals
 from acme_manager.services.issuers.health import IssuerFindings
-from acme_manager.services.state import State
-from acme_manager.structure import background
+from acme_manager.services.state.state import State
+from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode
 from tests.parts.program import PATIENCE
 from tests.unit.services.cataloguing import certificate

@@ -8,8 +8,8 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.duties import WorkerRun, WorkerRuns
-from acme_manager.structure import background
+from acme_manager.services.runtime.background_tasks import WorkerRun, WorkerRuns
+from acme_manager.util.concurrency import background
 from tests.fakes.single_node import Seat, SingleNode
 from tests.unit.services.world import NOW, MovableClock
 

@@ -16,7 +16,7 @@ from acme_manager.domain.audit import AuditRecord
 from acme_manager.errors import Conflict, StorageUnavailable
 from acme_manager.services.audit.outbox import AuditInbox, HostCommand, user
 from acme_manager.storage import keys
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.unit.services.audit.test_log import copy_of, files, leader, node
 
 INBOX = keys.AUDIT_INBOX.at("certificates")

@@ -21,7 +21,7 @@ from acme_manager.domain.times import milliseconds
 from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageUnavailable
 from acme_manager.services.audit.log import Audit
 from acme_manager.storage.vault import strings_in
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, audit_on

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from acme_manager.domain.operation import Operation, OperationKind, Selector
+from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
 from acme_manager.services.audit.log import ObjectOwners
 from tests.unit.services.world import ALICE, World, open_world, token_wish, wish
 

@@ -11,7 +11,6 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.clock import SystemClock
 from acme_manager.domain import formats
 from acme_manager.errors import BackupInvalid, Conflict, StorageUnavailable
 from acme_manager.ports import Versioned
@@ -27,6 +26,7 @@ from acme_manager.services.backup.backup import (
 )
 from acme_manager.storage import keys
 from acme_manager.storage.keys import LAST_BACKUP
+from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.parts.program import PATIENCE
 

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
+from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
 from acme_manager.domain.certificate import EVERYTHING, Access, CertificateId
 from acme_manager.domain.condition import Code
-from acme_manager.domain.judging import condition
-from acme_manager.domain.operation import Operation, OperationKind, Selector
-from acme_manager.domain.report import Installed, Served
+from acme_manager.domain.condition_rules import condition
+from acme_manager.domain.host_report import Installed, Served
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.catalogue.row import BATCH, SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import Common
 from acme_manager.domain.certificate import Certificate, certificate_from_json
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Scope, Token
 from acme_manager.services.activity.attempts import IssuanceProgress
@@ -20,7 +20,7 @@ from acme_manager.services.activity.counters import Counters
 from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.state import State
+from acme_manager.services.state.state import State
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import NOW, MovableClock, settings_with
 

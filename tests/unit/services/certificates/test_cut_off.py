@@ -22,8 +22,8 @@ from acme_manager.errors import (
     NotLeader,
     StorageUnavailable,
 )
-from acme_manager.services.certificates.removal import Revocation
-from acme_manager.structure import background
+from acme_manager.services.certificates.deletion import Revocation
+from acme_manager.util.concurrency import background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage

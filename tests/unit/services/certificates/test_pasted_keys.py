@@ -17,7 +17,7 @@ import trio.testing
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.services.certificates.jobs import Job
+from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for

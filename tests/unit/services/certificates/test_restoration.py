@@ -8,7 +8,7 @@ import pytest
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import CertificateExists, CertificateNotFound, NameNotAllowed, Rejected, StorageDenied
-from acme_manager.services.certificates.removal import Deletion
+from acme_manager.services.certificates.deletion import Deletion
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_revocation import EXAMPLE, KEY, LEFT, make, unrevoked, valid
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.domain.cleanup import CleanupAction
+from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.keys import describe
-from acme_manager.domain.report import Installed, Report, Served
 from acme_manager.domain.token import token_to_secret
 from acme_manager.errors import InvalidRequest, IssuerUnavailable, NotLeader, StorageDenied, StorageUnavailable
 from acme_manager.ports import Versioned, VersionInfo
-from acme_manager.services.certificates.jobs import Job
+from acme_manager.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.cleaning import WEB, open_cleaning, pem, put, secret

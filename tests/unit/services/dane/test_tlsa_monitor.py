@@ -11,13 +11,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.model import Common
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
 from acme_manager.domain.runbook import entry_of
 from acme_manager.domain.tlsa import TlsaRecord, TlsaStatus, evaluate, ports_in_check, record_to_publish
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, wish
-from tests.unit.test_pki_files import INTERMEDIATE, LEAF, ROOT
+from tests.unit.util.test_pki_files import INTERMEDIATE, LEAF, ROOT
 from tests.unit.web.browser import administrator, owner
 
 DOMAIN = "mail.example.com"

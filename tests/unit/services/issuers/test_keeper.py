@@ -15,7 +15,7 @@ from acme_manager.errors import Complaint, ConfigInvalid, InvalidRequest, Issuan
 from acme_manager.ports import Issuer, Solver
 from acme_manager.services.issuers.issuers import IssuerKeeper, Issuers
 from acme_manager.services.issuers.solvers import HttpChallenges
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 

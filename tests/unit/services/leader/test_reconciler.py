@@ -21,12 +21,12 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports import Versioned
-from acme_manager.services.certificates.jobs import Job
 from acme_manager.services.leader import reconciler as module
 from acme_manager.services.leader.differences import Resync
 from acme_manager.services.leader.reconciler import KeptEntries, StatePreload
+from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import (

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import Common
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.errors import (
     BudgetSpent,
     DnsFailed,

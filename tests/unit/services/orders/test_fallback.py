@@ -8,7 +8,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from acme_manager.client.files.formats import signing_request
+from acme_manager.agent.files.formats import signing_request
 from acme_manager.config.model import Common, DnsConfig
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.domain import formats
-from acme_manager.domain.report import Installed, Report
+from acme_manager.domain.host_report import Installed, Report
 from acme_manager.domain.request import Reason
 from acme_manager.errors import InvalidRequest
 from tests.fakes.single_node import SingleNode

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from acme_manager.client.files.formats import signing_request
+from acme_manager.agent.files.formats import signing_request
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key

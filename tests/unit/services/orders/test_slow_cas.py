@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.client.files.formats import signing_request
+from acme_manager.agent.files.formats import signing_request
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
 from acme_manager.domain.order import AcmeStatus, CaOrder

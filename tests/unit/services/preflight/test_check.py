@@ -21,7 +21,7 @@ from acme_manager.domain.budget import WantedOrder
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, PrivateKey, make_csr, make_key
 from acme_manager.domain.names import Identifier, parse_identifier
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.request import Finding
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Complaint, ConfigInvalid, DnsFailed, IssuerUnavailable

@@ -16,7 +16,7 @@ from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.ports import IssuerFacts
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.renewal.ari import CrlWorker
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.renewing import DAY, Renewing, open_renewing

@@ -9,14 +9,14 @@ from random import Random
 import trio
 from msgspec.structs import replace
 
-from acme_manager.domain.encoded import b64
+from acme_manager.domain.alerts import Ledger, Message, advance, due
+from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import der_integer
-from acme_manager.domain.notices import Ledger, Message, advance, due
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.ports import RenewalInfo
-from acme_manager.services.notifications.teller import Teller
+from acme_manager.services.notifications.dispatcher import Teller
 from acme_manager.services.renewal.ari import moved_windows
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
 from tests.unit.services.world import ALICE, wish
 

@@ -13,13 +13,13 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import Common
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.keys import split_chain
-from acme_manager.domain.planning import RenewalState, Suggestion
+from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.times import parse_time
 from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, Problem
 from acme_manager.ports import IssuerFacts, RenewalInfo, Versioned
-from acme_manager.services.duties import Figures
 from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.structure import background
+from acme_manager.services.runtime.background_tasks import Figures
+from acme_manager.util.concurrency import background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for

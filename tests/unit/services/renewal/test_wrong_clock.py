@@ -24,7 +24,7 @@ YEAR = timedelta(days=365)
 
 @asynccontextmanager
 async def wrong_for_a_minute(renewing: Renewing, ahead: timedelta) -> AsyncIterator[None]:
-    """What rings after a jump is the loop that watches the clock (services/watches.py)."""
+    """What rings after a jump is the loop that watches the clock (services/health/monitors.py)."""
     clock = renewing.world.services.clock
     clock.ahead = ahead
     renewing.renewals.bell.ring()

@@ -14,7 +14,7 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.storage.embedded import tether
+from acme_manager.storage.embedded import parent_watchdog
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.supervisor import PROGRAM, Supervisor
 
@@ -23,7 +23,7 @@ IMPATIENT = "import sys, tether; tether.SILENCE = 0.01; tether.main(int(sys.argv
 
 def test_a_program_ends_if_nobody_vouches_for_it_any_more() -> None:
     watched, ours = os.pipe()
-    folder = Path(tether.__file__).parent
+    folder = Path(parent_watchdog.__file__).parent
     argv = [sys.executable, "-c", IMPATIENT, str(watched)]
     with subprocess.Popen(argv, pass_fds=[watched], cwd=folder) as program:
         os.write(ours, b"1")

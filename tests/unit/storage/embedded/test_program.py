@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.confined.run import become_subreaper
 from acme_manager.errors import EmbeddedStorageUnusable
-from acme_manager.files import MemoryFiles
+from acme_manager.sandbox.run import become_subreaper
 from acme_manager.storage.embedded import program
 from acme_manager.storage.embedded.folder import open_storage_folder
+from acme_manager.util.files import MemoryFiles
 
 
 def test_a_missing_openbao_is_named_with_its_remedy(monkeypatch: pytest.MonkeyPatch) -> None:

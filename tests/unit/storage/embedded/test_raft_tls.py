@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 from cryptography import x509
 
+from acme_manager.storage.embedded.admin_client import BaoHealth, Keeper
 from acme_manager.storage.embedded.certificates import became_active_at_another_time, replace_raft_certificate
-from acme_manager.storage.embedded.keeper import BaoHealth, Keeper
 
 KEY = bytes(range(32))
 NOW = int(datetime(2026, 12, 22, 12, tzinfo=UTC).timestamp())

@@ -18,17 +18,17 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.files import user_name
 from acme_manager.storage.embedded.administration import keep_snapshots
 from acme_manager.storage.embedded.folder import SnapshotPlan
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.structure import background
+from acme_manager.util.concurrency import background
+from acme_manager.util.files import user_name
 from tests.integration.site import eventually
 
 KILLED = """
 import os, sys
 from pathlib import Path
-from acme_manager.files import replacement
+from acme_manager.util.files import replacement
 with replacement(Path(sys.argv[1])) as file:
     file.write(b"half")
     file.flush()

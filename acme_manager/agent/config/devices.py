@@ -1,0 +1,195 @@
+"""Things without an agent that the shipped programs deliver to: what each needs, and what it takes.
+
+The tables in docs/deployment/devices.md are made from this, and `-config-check` and the agent know it before a
+delivery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from acme_manager.agent.config.model import Destination
+from acme_manager.config.schema import misspelt
+
+MOCK, READ, REAL = "mock", "read", "yes"
+
+
+class Device(msgspec.Struct, frozen=True):
+    """A kind of device, with the variables that say where it is, some with their usual value after a colon.
+
+    Each value of one of its `places` has room for one certificate, unless the variables `apart` differ.
+    """
+
+    name: str
+    program: str = "acmesh"
+    hook: str = ""  # the script of acme.sh
+    tried: str = READ  # how we know: with the real thing, a mock, or from documents and sources
+    needed: tuple[str, ...] = ()
+    usual: tuple[str, ...] = ()  # other variables that most people set
+    places: tuple[str, ...] = ()
+    apart: tuple[str, ...] = ()
+    keys: str = ""  # with what the types of keys begin that it takes; empty: all
+    limits: str = ""  # of versions, in words
+
+
+_PROXMOX = ("SERVER", "USER", "API_TOKEN_NAME", "API_TOKEN_KEY")
+
+
+def _proxmox(name: str, hook: str) -> Device:
+    server, user, token, key = (f"DEPLOY_{hook.upper()}_{one}" for one in _PROXMOX)
+    return Device(name, hook=hook, needed=(key,), usual=(server, user, token), places=(server,))
+
+
+DEVICES = (
+    Device(
+        "any host with SSH and a shell",
+        "ssh",
+        tried=REAL,
+        places=("KEY_PATH", "CERTIFICATE_PATH", "CHAIN_PATH", "FULLCHAIN_PATH"),
+        apart=("SSH_HOST", "SSH_PORT"),
+    ),
+    Device(
+        "AWS: load balancers, CloudFront, API gateways",
+        "aws-acm",
+        tried=MOCK,
+        places=("ACM_ARN",),
+        apart=("AWS_REGION",),
+        limits="`key_type` can't be changed after the first delivery",
+    ),
+    Device(
+        "Dell iDRAC 9, HPE iLO 6, Supermicro, OpenBMC",
+        "redfish",
+        tried=MOCK,
+        places=("REDFISH_URL",),
+        apart=("REDFISH_CERTIFICATE",),
+    ),
+    Device(
+        "Kubernetes, a TLS secret",
+        "kubernetes",
+        tried=REAL,
+        places=("SECRET_NAME",),
+        apart=("KUBECONFIG", "SECRET_NAMESPACE"),
+    ),
+    Device("Azure Key Vault, Google Cloud, NetApp, Pure Storage", "ansible"),
+    Device("CacheFly", hook="cachefly", needed=("CACHEFLY_TOKEN",)),
+    Device("Consul", hook="consul", needed=("CONSUL_HTTP_ADDR", "CONSUL_PREFIX"), usual=("CONSUL_HTTP_TOKEN",)),
+    Device(
+        "DirectAdmin",
+        hook="directadmin",
+        needed=tuple(f"DirectAdmin_{one}" for one in ("ENDPOINT", "USERNAME", "KEY", "MAIN_DOMAIN")),
+        places=("DirectAdmin_MAIN_DOMAIN",),
+        apart=("DirectAdmin_ENDPOINT",),
+    ),
+    Device(
+        "FRITZ!Box",
+        hook="fritzbox",
+        needed=tuple(f"DEPLOY_FRITZBOX_{one}" for one in ("URL", "USERNAME", "PASSWORD")),
+        places=("DEPLOY_FRITZBOX_URL",),
+        limits="only RSA keys before FRITZ!OS 8.25",
+    ),
+    Device("Gcore CDN", hook="gcore_cdn", needed=("DEPLOY_GCORE_CDN_USERNAME", "DEPLOY_GCORE_CDN_PASSWORD")),
+    Device(
+        "GitLab Pages",
+        hook="gitlab",
+        needed=("GITLAB_TOKEN", "GITLAB_PROJECT_ID", "GITLAB_DOMAIN"),
+        places=("GITLAB_DOMAIN",),
+    ),
+    Device("Kemp LoadMaster", hook="kemplm", needed=("DEPLOY_KEMP_URL", "DEPLOY_KEMP_TOKEN")),
+    Device("Netlify", hook="netlify", needed=("Netlify_ACCESS_TOKEN", "Netlify_SITE_ID"), places=("Netlify_SITE_ID",)),
+    Device(
+        "OpenBao, HashiCorp Vault",
+        hook="vault",
+        tried=REAL,
+        needed=("VAULT_ADDR", "VAULT_TOKEN", "VAULT_PREFIX: secret/data"),
+        usual=('VAULT_KV_V2: "1"',),
+    ),
+    Device(
+        "Palo Alto PAN-OS, Panorama",
+        hook="panos",
+        tried=MOCK,
+        needed=("PANOS_HOST",),
+        usual=("PANOS_USER", "PANOS_PASS"),
+    ),
+    Device(
+        "Peplink",
+        hook="peplink",
+        needed=("PEPLINK_Hostname", "PEPLINK_Username", "PEPLINK_Password"),
+        places=("PEPLINK_Hostname",),
+        apart=("PEPLINK_Certtype", "PEPLINK_Port"),
+    ),
+    _proxmox("Proxmox Backup Server", "proxmoxbs"),
+    _proxmox("Proxmox VE", "proxmoxve"),
+    Device(
+        "Ruckus ZoneDirector, Unleashed",
+        hook="ruckus",
+        needed=("RUCKUS_USER", "RUCKUS_PASS"),
+        usual=("RUCKUS_HOST",),
+        places=("RUCKUS_HOST",),
+        limits="only RSA keys before Unleashed 200.13",
+    ),
+    Device(
+        "Synology DSM",
+        hook="synology_dsm",
+        usual=(
+            *("SYNO_USERNAME", "SYNO_PASSWORD", "SYNO_HOSTNAME"),
+            *("SYNO_SCHEME: https", 'SYNO_PORT: "5001"', 'SYNO_CREATE: "1"'),
+        ),
+        places=("SYNO_HOSTNAME",),
+        apart=("SYNO_CERTIFICATE", "SYNO_PORT"),
+    ),
+    Device(
+        "TrueNAS",
+        hook="truenas",
+        needed=("DEPLOY_TRUENAS_APIKEY",),
+        usual=("DEPLOY_TRUENAS_HOSTNAME", "DEPLOY_TRUENAS_SCHEME: https"),
+        places=("DEPLOY_TRUENAS_HOSTNAME",),
+        limits="only versions up to 25.10",
+    ),
+    Device(
+        "Zyxel GS1900",
+        hook="zyxel_gs1900",
+        usual=("DEPLOY_ZYXEL_SWITCH", "DEPLOY_ZYXEL_SWITCH_USER", "DEPLOY_ZYXEL_SWITCH_PASSWORD"),
+        places=("DEPLOY_ZYXEL_SWITCH",),
+        keys="rsa",
+        limits="needs firmware 2.80 or later",
+    ),
+)
+_KNOWN = {(one.program, one.hook): one for one in DEVICES}
+
+
+def device_of(destination: Destination) -> Device | None:
+    """Return the kind of device that a destination is, if we know it."""
+    hook = destination.env.get("ACMESH_HOOK", "") if destination.program == "acmesh" else ""
+    return _KNOWN.get((destination.program, hook))
+
+
+def places_of(destination: Destination) -> Mapping[str, tuple[str, ...]]:
+    """Return the places where a destination puts a certificate, each with room for one, by their variables."""
+    device, env = device_of(destination), destination.env
+    if device is None:
+        return {}
+    apart = (device.program, device.hook, *(env.get(one, "") for one in device.apart))
+    return {name: (env[name], *apart) for name in device.places if env.get(name)}
+
+
+def lacks(destination: Destination) -> str:
+    """Return which variables are missing or misspelt for this kind of device, in words; empty if none is."""
+    device = device_of(destination)
+    if device is None:
+        return ""
+    known = [one.partition(":")[0] for one in (*device.needed, *device.usual)]
+    if missing := [one for one in known[: len(device.needed)] if one not in destination.env]:
+        return f"needs {', '.join(missing)} in 'env'"
+    return misspelt(destination.env, known)
+
+
+def unfit(destination: Destination, key_type: str) -> str:
+    """Return why a device does not take a certificate with such a key; empty if it may."""
+    device = device_of(destination)
+    if device is None or key_type.lower().startswith(device.keys):
+        return ""
+    return (
+        f"{device.name} does not support {key_type.lower()} keys: set 'key_type: {device.keys}2048' on the certificate"
+    )

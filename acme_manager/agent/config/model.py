@@ -1,0 +1,316 @@
+"""The sections of `client-config.yml`. Fields are named like their keys, and their comments document them.
+
+The Go original's keys keep their names, defaults and meaning. Below are the parsers for single values, as in
+config/readers.py.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from operator import attrgetter
+from pathlib import Path
+from typing import Annotated, Any
+
+import attrs
+from msgspec.structs import asdict
+
+from acme_manager.agent.verification.probe import parse_check
+from acme_manager.config import readers
+from acme_manager.config.model import VaultConfig
+from acme_manager.config.schema import register
+from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, CertificateParams, certificate_from_json
+from acme_manager.domain.host_report import check_host
+from acme_manager.domain.keys import parse_key_type
+from acme_manager.domain.labels import parse_labels
+from acme_manager.domain.names import bare_name, bare_names, names_in, parse_identifier, parse_san
+from acme_manager.domain.times import parse_prometheus_duration
+from acme_manager.errors import InvalidRequest
+from acme_manager.plugin_runner import plugin_file
+
+REFERENCE = "file:"  # in `env`, before the path of a file with the value
+MODES = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")
+ACCOUNTS = ("owner", "group")
+_WRONG_MODE = "must be an octal mode with three digits, like 0600 or 640"
+_WRITTEN_BY_YAML = {
+    0o400, 0o440, 0o444, 0o500, 0o550, 0o555, 0o600, 0o640, 0o644, 0o660, 0o664, 0o666,
+    0o700, 0o710, 0o711, 0o750, 0o751, 0o755, 0o770, 0o771, 0o775, 0o777,
+}  # fmt: skip
+"""YAML writers turn 0640 into the number 416. None of these numbers is a mode that people write."""
+
+
+class ListedNames(Certificate, frozen=True, kw_only=True):
+    """A certificate in the server's list. `new_key_wanted`: an operation replaces its key, and we must create it."""
+
+    new_key_wanted: bool = False
+
+    @classmethod
+    def of(cls, document: Mapping[str, Any]) -> ListedNames:
+        """Read an entry of the list."""
+        certificate, renewal = certificate_from_json(document), document.get("renewal")
+        wanted = isinstance(renewal, Mapping) and renewal.get("new_key_wanted") is True
+        return cls(**asdict(certificate), new_key_wanted=wanted)
+
+
+class Format(enum.StrEnum):
+    """Formats that a certificate can be written in, besides its PEM files."""
+
+    FULLCHAIN = "fullchain"  # certificate and chain
+    COMBINED = "combined"  # key, certificate and chain in one file, as HAProxy expects it
+    PKCS12 = "pkcs12"
+    JKS = "jks"
+    DER = "der"
+
+
+class KeyFormat(enum.StrEnum):
+    """Formats of a private key in PEM."""
+
+    PKCS8 = "pkcs8"  # all that Java reads
+    TRADITIONAL = "traditional"  # PKCS#1 for RSA, SEC 1 for ECDSA
+
+
+class KeyRenewal(enum.StrEnum):
+    """What happens to the private key when a certificate is reissued."""
+
+    KEEP = "keep"  # as in the Go original, and as DANE's TLSA records require
+    RENEW = "renew"
+
+
+@attrs.frozen(kw_only=True)
+class WantedCertificate(CertificateParams):
+    """`certificate[]`: one certificate that this host needs: a request, and what the host does with it."""
+
+    domain: Annotated[str, _domain]
+    issuer: Annotated[str, _in_path]
+    formats: Annotated[tuple[Format, ...], _formats] = ()
+    format_password: str = attrs.field(default="", repr=False)  # for PKCS#12 and JKS
+    format_alias: str = ""  # the entry's name in PKCS#12 and JKS; empty: the domain
+    pkcs12_legacy: bool = False  # encrypt with 3DES and SHA-1, for Windows Server 2016 and older devices
+    # None: an existing file keeps its format, a new one is PKCS#8.
+    key_format: Annotated[KeyFormat | None, readers.one_of(KeyFormat)] = None
+    # None keeps a key that the agent generated. An explicit KEEP also asks the server to keep a key that it generated.
+    key_renewal: Annotated[KeyRenewal | None, readers.one_of(KeyRenewal)] = None
+    owner: str = ""  # of the files, a name or a number; empty: existing files keep theirs
+    group: str = ""
+    # host:port[/protocol] that should serve it after the post command; several have blanks between them.
+    check: Annotated[str, _checks] = ""
+    post_cmd_run: str = ""  # after this certificate has changed, in addition to common.post_cmd_run
+    rollback: bool = False  # return to the previous version if the post command fails
+    destinations: tuple[str, ...] = ()  # get it one after the other, by their names
+    device_key: bool = False  # its only destination makes the key, which never leaves it
+
+    @property
+    def identity(self) -> str:
+        """The server's identity without the owner: the name, or issuer and domain."""
+        return self.name or f"{self.issuer}/{self.domain}"
+
+    @property
+    def alias(self) -> str:
+        """The entry's name in PKCS#12 and JKS."""
+        return self.format_alias or self.domain
+
+
+@attrs.frozen(kw_only=True)
+class Destination:
+    """`destinations[]`: something without an agent, to which a program delivers certificates."""
+
+    name: Annotated[str, _like_a_host]
+    program: Annotated[str, _program]  # the name of one that is shipped, or an absolute path
+    checksum: readers.Checksum = ""  # SHA-256 in hex, for a path
+    env: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # `file:/path` stands for a file's content
+    check: Annotated[str, _in_our_words(parse_check)] = ""  # host:port[/protocol] that should serve what was delivered
+    timeout: readers.Timeout = 300.0
+    user: readers.Filled = ""  # to run as; empty: the agent's
+
+    @property
+    def files(self) -> Sequence[Path]:
+        """The files with values for `env`, such as passwords."""
+        return [Path(one.removeprefix(REFERENCE)) for one in self.env.values() if one.startswith(REFERENCE)]
+
+
+@attrs.frozen(kw_only=True)
+class CommonSection:
+    """`common`."""
+
+    cert_days: Annotated[int, _DAYS] = 0
+    cert_days_renewal: Annotated[str, readers.renewal_window] = "20-30"
+    certificate_backup: bool = False  # store certificate and key in Vault
+    certificate_deploy: bool = False  # install files on this host
+    certificate_dir: readers.Folder = None
+    # Without these modes, existing files and folders keep theirs, and new ones get 0600 and 0700.
+    certificate_dir_perm: Annotated[int | None, _mode] = None
+    certificate_file_perm: Annotated[int | None, _mode] = None
+    certificate_keyfile_perm: Annotated[int | None, _mode] = None
+    certificate_file_ext: Annotated[str, _ending] = ".crt"
+    certificate_keyfile_ext: Annotated[str, _ending] = ".key"
+    certificate_ca_file_ext: Annotated[str, _ending] = ".ca.crt"
+    certificate_plain_files: bool = False  # install plain files instead of links
+    certificate_keyfile_no_generate: bool = False  # the key must already exist
+    certificate_timeout: readers.Timeout = 270.0  # seconds for a request that waits for the CA
+    # Issuers whose own CA services here shall know (docs/certificates/client-certificates.md).
+    trust: Annotated[tuple[str, ...], _issuers] = ()
+    look: bool = True  # the earlier name of the next two settings, and their default
+    verify: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # check what the services of this host serve
+    discover: bool = attrs.Factory(attrgetter("look"), takes_self=True)  # report unmanaged certificates
+    reload: bool = False  # reload services that still serve an old certificate, if systemd can
+    cmd_enabled: bool = False
+    cmd_shell: bool = False  # run commands with /bin/sh instead of as an argument list
+    pre_cmd_run: str = ""
+    pre_cmd_timeout: readers.Timeout = 60.0
+    post_cmd_run: str = ""
+    post_cmd_timeout: readers.Timeout = 60.0
+    revoke_on_update: bool = False
+    revoke_on_delete: bool = False
+    delay_before_delete: Annotated[float, _delay] = 0.0  # seconds
+    http_client_retry_max: readers.Count = 4
+    http_client_retry_wait_min: readers.Wait = 1.0
+    http_client_retry_wait_max: readers.Wait = 30.0
+    http_client_retry_status_code: Annotated[tuple[int, ...], _statuses] = ()
+    http_client_debug: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class ClientConfig:
+    """The whole file."""
+
+    common: CommonSection = attrs.field(factory=CommonSection)
+    certificates: tuple[WantedCertificate, ...] = ()
+    vault: VaultConfig | None = None
+    destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # by name
+
+    @cached_property
+    def wanted(self) -> Mapping[str, WantedCertificate]:
+        """The certificates by identity."""
+        return {one.identity: one for one in self.certificates}
+
+
+def names_of(certificate: WantedCertificate | Certificate) -> frozenset[str]:
+    """Return all names of a certificate."""
+    return names_in(f"{certificate.domain},{certificate.san}")
+
+
+def mode_as_written(text: str) -> str:
+    """Return the octal mode that somebody meant with a number without quotes: `0640`, `640`, or `416`."""
+    bare = text.isdecimal() and not text.startswith("0")
+    if bare and int(text) in _WRITTEN_BY_YAML:
+        return f"{int(text):04o}"
+    if bare and set(text) & {"2", "3"}:  # who may write but not read: 402 is no mode that people write
+        raise ValueError(_WRONG_MODE)
+    return f"{_mode(text):04o}"
+
+
+def _mode(value: Any) -> int:
+    """Read an octal mode: `0600`, `600` or `0o600`."""
+    if isinstance(value, str) and (found := re.fullmatch("(?:0o|0*)([0-7]{3})", value)):
+        return int(found[1], 8)
+    raise ValueError(_WRONG_MODE)
+
+
+def _ending(value: Any) -> str:
+    if "/" in readers.filled(value):
+        raise ValueError("must be a file name extension without slashes, like .crt")
+    return str(value)
+
+
+def _in_path(value: Any) -> str:
+    """Read a name that becomes part of paths and URLs."""
+    if re.search(r"[/\\\x00-\x1f]", readers.filled(value)) or ".." in value or value == ".":
+        raise ValueError("must be a name without slashes or '..': it is part of file names")
+    return str(value)
+
+
+def _in_our_words(read: Any) -> readers.Reader:
+    """Turn one of the API's parsers into a reader: the server will apply the same rules to the request."""
+
+    def reader(value: Any) -> str:
+        try:
+            read(readers.text(value))
+        except InvalidRequest as error:
+            raise ValueError(str(error)) from None
+        return str(value)
+
+    return reader
+
+
+def _domain(value: Any) -> str:
+    """Return a domain in the server's spelling: in lower case, and in ASCII."""
+    try:
+        return parse_identifier(bare_name(readers.text(value))).value
+    except InvalidRequest as error:
+        raise ValueError(str(error)) from None
+
+
+def _san(value: Any) -> str:
+    """Return a list of names with just a comma between them, as every server reads it."""
+    names = bare_names(readers.text(value))
+    _in_our_words(parse_san)(names)
+    return names
+
+
+def _checks(value: Any) -> str:
+    """Read places, in a list or with commas or blanks between them."""
+    if not isinstance(value, list):
+        value = [value] if "-----" in readers.text(value) else re.split(r"[\s,]+", value.strip())
+    return " ".join(map(_in_our_words(parse_check), value))
+
+
+def _formats(value: Any) -> tuple[Format, ...]:
+    unknown = [one for one in readers.entries(value) if one not in set(Format)]
+    if unknown:
+        raise ValueError(f"may only contain {', '.join(Format)}")
+    return tuple(dict.fromkeys(Format(one) for one in value))
+
+
+def _like_a_host(value: Any) -> str:
+    """Read the name of a destination, which is reported like a host."""
+    try:
+        check_host(readers.filled(value))
+    except InvalidRequest:
+        raise ValueError("may only contain letters, digits and the characters '.', '_', ':', '-'") from None
+    return str(value)
+
+
+def _program(value: Any) -> str:
+    """Read the path of a program, or the name of one that is shipped."""
+    if "/" in readers.filled(value):
+        return str(readers.absolute(value))
+    try:
+        plugin_file(f"destinations/{value}")
+    except FileNotFoundError:
+        known = sorted(one.name for one in plugin_file("destinations/ssh").parent.iterdir())
+        raise ValueError(f"must be one of {', '.join(known)}, or the absolute path of a program") from None
+    return str(value)
+
+
+def _issuers(value: Any) -> tuple[str, ...]:
+    return tuple(map(_in_path, readers.texts(value)))
+
+
+def _delay(value: Any) -> float:
+    return parse_prometheus_duration(readers.text(value))
+
+
+def _statuses(value: Any) -> tuple[int, ...]:
+    return tuple(map(readers.whole(400, 599), readers.entries(value)))
+
+
+_DAYS = readers.whole(0, 2**31 - 1)
+register(
+    WantedCertificate,
+    {
+        "name": _in_path,
+        "san": _san,
+        "days": _DAYS,
+        "renewal_days": readers.renewal_window,
+        "key_type": _in_our_words(parse_key_type),
+        "labels": _in_our_words(parse_labels),
+    },
+    {
+        "domain": "the main domain name of the certificate",
+        "issuer": "the name of an issuer on the server",
+        "program": "the name of a built-in deployment program such as ssh, or the absolute path of your own program",
+    },
+    attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent makes its CSRs itself
+)

@@ -1,0 +1,67 @@
+"""Warn about private keys in `certificate_dir` that every user of the host can read. Everything here blocks."""
+
+from __future__ import annotations
+
+import shlex
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.files.formats import HOLD_A_KEY
+from acme_manager.agent.files.layout import paths_of
+from acme_manager.config.schema import Problem
+from acme_manager.config.warnings import is_open
+
+_SETTING = ("common", "certificate_keyfile_perm")
+_REMEDY = "use 0600, or 0640 and a 'group' on the certificate"
+_KEYSTORE_SUFFIXES = {".p12", ".jks"}
+_ANY_NAME = "*"
+
+
+def open_key_warnings(common: CommonSection) -> Iterator[Problem]:
+    """Yield one warning if the configured mode, or the mode of an existing file, exposes keys to all users."""
+    folder = common.certificate_dir
+    if folder is None or not _is_reachable_by_all(folder, common.certificate_dir_perm):
+        return
+    mode = common.certificate_keyfile_perm
+    if mode is not None and mode & (stat.S_IROTH | stat.S_IWOTH):
+        access = "read" if mode & stat.S_IROTH else "change"
+        yield _SETTING, f"{mode:04o} lets every user of this host {access} the private keys: {_REMEDY}"
+        return
+    exposed = sorted(set(_exposed_keys(common, folder)))
+    if not exposed:
+        return
+    others = f" and {len(exposed) - 1} more" if len(exposed) > 1 else ""
+    problem = f"every user of this host can read the private key {exposed[0]}{others}"
+    command = f"chmod o= {shlex.quote(str(exposed[0]))}"
+    if mode is None:
+        yield _SETTING, f"is not set, and {problem}: {_REMEDY}, or run: {command}"
+    else:
+        yield _SETTING, f"{problem}: the next run corrects the agent's own files; for other files, run: {command}"
+
+
+def _is_reachable_by_all(folder: Path, configured_mode: int | None) -> bool:
+    """Return True if every user can enter the folder, now or once the agent has created it."""
+    try:
+        folder = folder.resolve()
+        mode = folder.stat().st_mode if folder.exists() else configured_mode or 0
+        parent_modes = [parent.stat().st_mode for parent in folder.parents if parent.exists()]
+    except OSError:
+        return False
+    return all(bits & stat.S_IXOTH for bits in (mode, *parent_modes))
+
+
+def _exposed_keys(common: CommonSection, folder: Path) -> Iterator[Path]:
+    """Yield readable key files by extension: a pull-only agent also installs certificates that are not listed."""
+    patterns = paths_of(common, _ANY_NAME)
+    names = [patterns.key.name, *(path.name for kind, path in patterns.formats.items() if kind in HOLD_A_KEY)]
+    for name in names:
+        with suppress(OSError):
+            candidates = [*folder.glob(name), *folder.glob(f"*/{name}")]
+            yield from (file for file in candidates if is_open(file) and _holds_key(file))
+
+
+def _holds_key(file: Path) -> bool:
+    return file.suffix in _KEYSTORE_SUFFIXES or b"PRIVATE KEY-----" in file.read_bytes()

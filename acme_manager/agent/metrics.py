@@ -1,0 +1,345 @@
+"""The agent's metrics, under the names of the Go original and of its later versions, and the HTTP server for them."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+from email.utils import formatdate
+from http import HTTPStatus
+
+import attrs
+import h11
+import msgspec
+import structlog
+import trio
+from prometheus_client import CollectorRegistry, Counter, Gauge
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.exposition import generate_latest
+from prometheus_client.registry import Collector
+from typing_extensions import override
+
+from acme_manager.agent.crl_metrics import CrlMetrics
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.labels import split_labels
+from acme_manager.domain.times import parse_time
+from acme_manager.errors import AGENTS_LOG, ConfigInvalid, wrong_setting
+from acme_manager.net.tls import server_tls
+from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
+from acme_manager.observability.metrics import PREFIX
+from acme_manager.plugin_runner import PluginMetrics
+from acme_manager.storage.metrics import StorageMetrics
+from acme_manager.util.concurrency import open_listeners
+
+FULL, PULL = 1, 2
+_DAY = 86400.0
+_CERTIFICATE = ("issuer", "name", "domain")
+
+
+class Seen(msgspec.Struct, frozen=True):
+    """Whether a certificate is where it should be: `shown` is missing while nobody can see that, and `unseen` 1."""
+
+    shown: Gauge
+    unseen: Gauge
+    told: dict[tuple[str, ...], bool] = {}  # of which certificates, and whether since others were forgotten
+
+    def tell(self, *labels: str, unseen: bool, ok: bool) -> None:
+        """Set both for a certificate."""
+        self.told[labels] = True
+        self.unseen.labels(*labels).set(unseen)
+        if unseen:
+            self.shown.remove(*labels)
+        else:
+            self.shown.labels(*labels).set(ok)
+
+    def forget_others(self) -> None:
+        """Forget those that nobody has told of since the last call: they are no longer configured."""
+        for labels, again in tuple(self.told.items()):
+            self.told[labels] = False
+            if not again:
+                del self.told[labels]
+                self.unseen.remove(*labels)
+                self.shown.remove(*labels)
+
+
+class ClientMetrics:
+    """All metrics of the agent, in one registry."""
+
+    def __init__(self, registry: CollectorRegistry, now: Callable[[], datetime]) -> None:
+        def counter(name: str, help: str, *labels: str) -> Counter:
+            return Counter(f"{PREFIX}_{name}", help, labels, registry=registry)
+
+        def gauge(name: str, help: str, *labels: str) -> Gauge:
+            return Gauge(f"{PREFIX}_{name}", help, labels, registry=registry)
+
+        def seen(name: str, shown: str, unseen: str, *labels: str) -> Seen:
+            labels = (*labels, *_CERTIFICATE)
+            return Seen(gauge(name, shown, *labels), gauge(f"{name}_unseen", unseen, *labels))
+
+        self.created = counter("local_certificate_created_total", "Certificates that the agent requested for this host")
+        self.deleted = counter("local_certificate_deleted_total", "Certificates that the agent deleted")
+        self.operations = counter(
+            "local_certificate_operations_total",
+            "Certificates that the agent created or deleted on the server, by issuer",
+            "issuer",
+            "operation",
+        )
+        self.commands_ok = counter("local_cmd_run_success_total", "Runs of pre_cmd_run and post_cmd_run that succeeded")
+        self.commands_failed = counter(
+            "local_cmd_run_failed_total", "Runs of pre_cmd_run and post_cmd_run that failed or timed out"
+        )
+        self.commands = counter(
+            "local_cmd_run_total", "Runs of pre_cmd_run and post_cmd_run, by program and result", "command", "status"
+        )
+        self.rollbacks = counter(
+            "local_certificate_rollbacks_total",
+            "Rollbacks to a certificate's previous version after post_cmd_run failed",
+        )
+        self.installed = counter(
+            "local_certificate_installed_total",
+            "Number of times the agent installed a new or renewed certificate on this host",
+        )
+        self.steps = counter(
+            "local_steps_total",
+            "Actions that the agent performed on certificates (create, fetch, delete and others), by result",
+            "action",
+            "status",
+        )
+        self.optional_failures = counter(
+            "client_optional_failures_total",
+            "Errors and timeouts in the agent's optional tasks (discovery, verification, reporting); certificates are "
+            "still installed",
+            "task",
+            "reason",
+        )
+        self.config_error = gauge(
+            "certificate_config_error",
+            "1 while the agent can't load its configuration file (the agent's log says why), otherwise 0",
+        )
+        self.config_objections = gauge(
+            "client_config_objections",
+            "Number of invalid settings in the agent's configuration; the agent keeps running, and -config-check "
+            "lists them",
+        )
+        self.role = gauge(
+            "client_role", "Mode of the agent: 1 in full mode (it requests certificates), 2 in pull-only mode"
+        )
+        self.server_unknown = gauge(
+            "client_server_unreachable", "1 while the agent can't fetch the list of certificates from any server"
+        )
+        self.clock_ahead = gauge(
+            "client_clock_ahead_seconds",
+            "Seconds by which this host's clock is ahead of the server's clock; negative if it is behind",
+        )
+        self.http_requests = gauge(
+            "http_requests_in_flight", "Requests to the agent's /metrics endpoint that are in progress"
+        )
+        self.last_run = gauge(
+            "client_last_run_timestamp_seconds",
+            "Unix time at which the agent last checked all its certificates without an error",
+        )
+        self.held_back = gauge(
+            "client_deletions_held_back",
+            "Certificates that were removed from the configuration, but that the agent has not deleted yet, for "
+            "example because of -client.max-deletions; `acme-manager-client status` shows why",
+        )
+        self.served = seen(
+            "local_certificate_served",
+            "1 if services were verified to serve the installed certificate, 0 if not; absent if verification was "
+            "not possible",
+            "1 if the agent could not verify which certificate is served",
+        )
+        self.destinations = seen(
+            "destination_served",
+            "1 if the destination was verified to have the certificate, 0 if not; absent if verification was not "
+            "possible",
+            "1 if the certificate was delivered to the destination, but the delivery could not be verified",
+            "destination",
+        )
+        self.programs = PluginMetrics(registry)
+        self.storage = StorageMetrics(registry)
+        self.crls = CrlMetrics(registry)
+        self.listed = _Listed(now)
+        registry.register(self.listed)
+
+    def operation(self, issuer: str, operation: str) -> None:
+        """Count a creation or deletion."""
+        (self.created if operation == "created" else self.deleted).inc()
+        self.operations.labels(issuer, operation).inc()
+
+    def command(self, program: str, *, succeeded: bool) -> None:
+        """Count a command run."""
+        (self.commands_ok if succeeded else self.commands_failed).inc()
+        self.commands.labels(program, "success" if succeeded else "failed").inc()
+
+
+class _Listed(Collector):
+    """What is known of certificates while the server lists them. Users can add labels, so series differ in theirs."""
+
+    def __init__(self, now: Callable[[], datetime]) -> None:
+        self._now = now
+        self.certificates: Mapping[str, Certificate] = {}
+        self.differ: dict[str, bool] = {}  # of those that have arrived
+
+    @override
+    def collect(self) -> Iterator[Metric]:
+        family = GaugeMetricFamily(f"{PREFIX}_certificate_expiry", "Days until a certificate expires, with its labels")
+        what = "1 if the content of the certificate does not match the server's metadata"
+        mismatch = GaugeMetricFamily(f"{PREFIX}_local_certificate_metadata_mismatch", what, labels=_CERTIFICATE)
+        for identity, certificate in self.certificates.items():
+            if identity in self.differ:
+                mismatch.add_metric((certificate.issuer, certificate.name, certificate.domain), self.differ[identity])
+            try:
+                left = parse_time(certificate.expires) - self._now()
+            except ValueError:
+                continue
+            labels = {
+                **split_labels(certificate.labels),
+                "issuer": certificate.issuer,
+                "owner": certificate.owner,
+                "domain": certificate.domain,
+                "name": certificate.name,
+                "expires": certificate.expires,
+                "encryption": certificate.encryption,
+                "serial": certificate.serial,
+            }
+            family.add_sample(family.name, labels, float(int(left.total_seconds() / _DAY)))
+        yield family
+        yield mismatch
+
+
+_log = structlog.get_logger(__name__)
+
+_LARGEST_HEAD = 16 * 1024
+_CHUNK = 16 * 1024
+_MOST = 50  # connections: whoever leaves theirs open must not take the files that certificates need
+_AGAIN = 240.0  # seconds: less than between two runs, each of which reports what was logged since the last one
+_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+
+
+async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flight: Gauge) -> None:
+    """Serve until cancelled, and count the requests being served.
+
+    While that is impossible, as the address is in use, certificates must still be installed: so it is tried again.
+    """
+    if not flags.listen_address:
+        return
+    host, _, port = flags.listen_address.rpartition(":")
+    while True:
+        try:
+            tls = _tls(flags)
+            listeners = await open_listeners(host.strip("[]") or None, int(port))
+        except (OSError, ValueError, ConfigInvalid) as error:
+            _log.error(
+                "the metrics endpoint can't be started and is retried in a few minutes; certificates are installed as "
+                "usual. Check -server.listen-address and the cause in the err field",
+                address=flags.listen_address,
+                err=str(error),
+            )
+            await trio.sleep(_AGAIN)
+        else:
+            server = _Server(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
+            await trio.serve_listeners(server.serve, listeners)
+
+
+def _tls(flags: ClientFlags) -> ssl.SSLContext | None:
+    if not (flags.tls_cert_file and flags.tls_key_file):
+        return None
+    context = server_tls()
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["http/1.1"])
+    try:
+        load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
+    except UnusableTlsFile as error:
+        flag = "-server.tls-cert-file" if error.path == flags.tls_cert_file else "-server.tls-key-file"
+        raise wrong_setting(flag, str(error)) from error
+    return context
+
+
+@attrs.frozen(kw_only=True)
+class _Server:
+    """Answers requests."""
+
+    registry: CollectorRegistry
+    in_flight: Gauge
+    tls: ssl.SSLContext | None
+    flags: ClientFlags
+    open: list[trio.abc.Stream] = attrs.field(factory=list, init=False)  # connections, the oldest first
+
+    async def serve(self, connection: trio.abc.Stream) -> None:
+        """Serve one connection until either side ends it, or there are too many newer ones."""
+        self.open.append(stream := connection)
+        if self.tls:
+            with suppress(OSError):  # the certificate may have been renewed
+                load_certificate_and_key(self.tls, self.flags.tls_cert_file, self.flags.tls_key_file)
+            stream = trio.SSLStream(stream, self.tls, server_side=True, https_compatible=True)
+        try:
+            if len(self.open) > _MOST:
+                await trio.aclose_forcefully(self.open.pop(0))
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+                await self._converse(stream)
+        finally:
+            self.open[:] = (one for one in self.open if one is not connection)
+            await trio.aclose_forcefully(stream)
+
+    async def _converse(self, stream: trio.abc.Stream) -> None:
+        http = h11.Connection(h11.SERVER, max_incomplete_event_size=_LARGEST_HEAD)
+        while True:
+            try:
+                with trio.fail_after(self.flags.http_read_header_timeout):
+                    request = await _request(stream, http)
+            except h11.RemoteProtocolError as error:
+                await self._send(stream, _response(http, error.error_status_hint, b"not a request in HTTP/1.1\n"))
+                return
+            if request is None:
+                return
+            with self.in_flight.track_inprogress():
+                status, body = self._answer(request)
+                await self._send(stream, _response(http, status, body, only_head=request.method == b"HEAD"))
+            if http.our_state is not h11.DONE:
+                return
+            http.start_next_cycle()
+            if not http.trailing_data[0]:
+                with trio.fail_after(self.flags.http_read_timeout):
+                    http.receive_data(bytes(await stream.receive_some(_CHUNK)))
+
+    async def _send(self, stream: trio.abc.Stream, response: bytes) -> None:
+        with trio.fail_after(self.flags.http_read_timeout):
+            await stream.send_all(response)
+
+    def _answer(self, request: h11.Request) -> tuple[int, bytes]:
+        if request.target.partition(b"?")[0] != b"/metrics" or request.method not in {b"GET", b"HEAD"}:
+            return 404, b"not found, only /metrics is served\n"
+        try:
+            return 200, generate_latest(self.registry)
+        except Exception as error:  # noqa: BLE001 certificates must be looked after, whatever is wrong with a metric
+            _log.error(
+                "generating the response for /metrics failed; certificates are not affected. If this repeats, report "
+                "it as a bug",
+                exc_info=error,
+            )
+            return 500, f"the metrics can't be generated; {AGENTS_LOG}\n".encode()
+
+
+async def _request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request | None:
+    """Wait for a request, and skip its body. Returns None if there is none."""
+    request = None
+    while True:
+        event = http.next_event()
+        if isinstance(event, h11.Request):
+            request = event
+        elif event is h11.NEED_DATA:
+            http.receive_data(bytes(await stream.receive_some(_CHUNK)))
+        elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
+            return request
+
+
+def _response(http: h11.Connection, status: int, body: bytes, *, only_head: bool = False) -> bytes:
+    headers = [("date", formatdate(usegmt=True)), ("content-type", _TEXT), ("content-length", str(len(body)))]
+    if http.their_state is h11.ERROR:
+        headers.append(("connection", "close"))
+    head = h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
+    parts = [http.send(one) for one in (head, h11.Data(data=b"" if only_head else body), h11.EndOfMessage())]
+    return b"".join(part for part in parts if part)

@@ -1,0 +1,195 @@
+"""`acme-manager-client report`: sends certificates from files, nmap scans and certspotter to the server."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from datetime import datetime
+from pathlib import Path
+
+import attrs
+import httpx
+import trio
+
+from acme_manager.agent.adopt import files_below
+from acme_manager.agent.flags import PASSWORD_HINT
+from acme_manager.agent.run import INCOMPLETE, OK, Runner
+from acme_manager.agent.server.client import Manager, ManagerRefused, ManagerUnavailable
+from acme_manager.agent.server.report import this_host
+from acme_manager.domain.discovery import findings_in
+from acme_manager.errors import AcmeManagerError, ConfigInvalid, InvalidRequest, NotFound
+from acme_manager.util.files import replace_text
+from acme_manager.util.pki_files import PkiFile
+
+Connect = Callable[[], AbstractAsyncContextManager[Manager]]
+Entry = dict[str, str]
+"""One element of `found` in a request to `POST /api/v1/findings`."""
+
+_CERTSPOTTER = "certspotter"
+_DISCOVERY_EVENT = "discovered_cert"
+_QUEUE_FOLDER = "acme-manager-queue"
+_ARCHIVE_FOLDERS = frozenset({"archive", "archives"})  # where certbot and lego keep replaced certificates
+
+
+class QueueNotWritten(AcmeManagerError):
+    """A certificate from certspotter could be neither reported nor queued."""
+
+
+@attrs.define
+class _Collected:
+    """What was read from the files that the user named."""
+
+    entries_by_source: dict[str, dict[str, Entry]] = attrs.Factory(dict)
+    errors: list[str] = attrs.Factory(list)  # about files that were named
+    skipped: list[str] = attrs.Factory(list)  # files and folders inside a named folder that could not be read
+    needs_password: bool = False
+
+
+async def report(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
+    """Report the certificates in files and folders, or act as certspotter's hook. Returns the exit code."""
+    if names:
+        return await _report_files(runner, connect, names)
+    if not _has_event(runner.environ) and "CERTSPOTTER_STATE_DIR" not in runner.environ:
+        raise NotFound("specify files or directories with certificates, or the output of `nmap --script ssl-cert -oX`")
+    return await _run_certspotter_hook(runner, connect)
+
+
+async def _report_files(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
+    password = runner.flags.read_password()
+    collected = await trio.to_thread.run_sync(_collect, names, runner.clock.now(), password)
+    async with connect() as manager:
+        for source, entries in collected.entries_by_source.items():
+            await manager.tell_found({"by": source, "found": list(entries.values())})
+            print(f"{len(entries)} certificate(s) reported to the server, source: {source}")
+    for message in (*collected.errors, *collected.skipped):
+        print(message, file=sys.stderr)
+    if collected.needs_password and not password:
+        print(PASSWORD_HINT, file=sys.stderr)
+    if collected.errors or (collected.skipped and not collected.entries_by_source):
+        return INCOMPLETE
+    return OK
+
+
+def _collect(names: Sequence[str], now: datetime, password: str = "") -> _Collected:
+    """Read files and folders. Each certificate is collected once for each address. Blocks."""
+    collected = _Collected()
+    for named in map(Path, names):
+        if not named.is_dir():
+            if problem := _collect_file(named, now, password, collected, in_folder=False):
+                collected.errors.append(f"{named}: {problem}")
+            continue
+        for path in files_below(named, _ARCHIVE_FOLDERS, collected.skipped):
+            if problem := _collect_file(path, now, password, collected, in_folder=True):
+                collected.skipped.append(f"{path}: {problem}")
+    return collected
+
+
+def _collect_file(path: Path, now: datetime, password: str, collected: _Collected, *, in_folder: bool) -> str:
+    """Add the certificates in a file to `collected`. Returns the problem to show, or an empty string."""
+    try:
+        file = PkiFile(path.read_bytes(), name=str(path), password=password)
+    except OSError as error:
+        return str(error.strerror)
+    try:
+        findings = findings_in(file, now, f"{this_host()}:{path.absolute()}")
+    except InvalidRequest as error:
+        collected.needs_password |= file.needs_password
+        return "" if in_folder and not file.problems else str(error)  # a folder has other kinds of files, too
+    entries = collected.entries_by_source.setdefault(findings.by, {})
+    for found in findings.found:
+        entries.setdefault(found.place + found.certificate, attrs.asdict(found))
+    return ""
+
+
+async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
+    """Report the certificate that certspotter has just found, and those that could not be reported earlier.
+
+    certspotter exits when a hook fails, so nobody would watch the logs any more. Therefore a certificate is queued on
+    disk while the server can't take it, and the hook succeeds. Without an event, only the queue is sent.
+    """
+    environ = runner.environ
+    state_folder = environ.get("CERTSPOTTER_STATE_DIR") or Path(environ.get("HOME", "/"), ".certspotter")
+    queue = Path(state_folder, _QUEUE_FOLDER)
+    if not _has_event(environ):
+        await _send_queue(queue, connect)
+        return OK
+    if environ.get("EVENT", _DISCOVERY_EVENT) != _DISCOVERY_EVENT:
+        print(environ.get("SUMMARY", ""), file=sys.stderr)  # such as a log that is down
+        return OK
+    entries = await trio.to_thread.run_sync(_event_entries, environ, runner.clock.now())
+    try:
+        await _send_queue(queue, connect)
+        async with connect() as manager:
+            await _send(manager, entries)
+    except (ManagerUnavailable, ManagerRefused, ConfigInvalid) as error:
+        await trio.to_thread.run_sync(_enqueue, queue, entries)
+        print(
+            f"the certificate could not be reported to the ACME Manager server: {error}. The report is queued in "
+            f"{queue}, and is sent the next time this command runs",
+            file=sys.stderr,
+        )
+    return OK
+
+
+def _has_event(environ: Mapping[str, str]) -> bool:
+    return "EVENT" in environ or "LOG_URI" in environ
+
+
+def _event_entries(environ: Mapping[str, str], now: datetime) -> list[Entry]:
+    """Read the certificate of a discovery event. Its place is the entry in the Certificate Transparency log."""
+    collected = _collect([environ["CERT_FILENAME"]] if environ.get("CERT_FILENAME") else [], now)
+    for message in collected.errors:
+        print(message, file=sys.stderr)
+    place = f"{environ.get('LOG_URI', '').rstrip('/')}#{environ.get('ENTRY_INDEX', '')}"
+    return [entry | {"place": place} for found in collected.entries_by_source.values() for entry in found.values()]
+
+
+def _enqueue(queue: Path, entries: Sequence[Entry]) -> None:
+    """Write entries to the queue. Raises QueueNotWritten: certspotter then repeats the event at its next start."""
+    text = json.dumps(entries)
+    try:
+        queue.mkdir(parents=True, exist_ok=True)
+        replace_text(queue / f"{hashlib.sha256(text.encode()).hexdigest()}.json", text)
+    except OSError as error:
+        raise QueueNotWritten(
+            f"the certificate could be neither reported to the server nor queued in {queue}: {error.strerror}. Set "
+            "CERTSPOTTER_STATE_DIR to certspotter's state directory"
+        ) from error
+
+
+async def _send_queue(queue: Path, connect: Connect) -> None:
+    files = sorted(await trio.Path(queue).glob("*.json"))
+    if not files:
+        return
+    async with connect() as manager:
+        for file in files:
+            try:
+                entries = json.loads(await file.read_bytes())
+            except FileNotFoundError:  # certspotter runs hooks concurrently, and another hook has sent this file
+                continue
+            except (OSError, ValueError) as error:
+                print(
+                    f"{file} can't be read, and is skipped: {error}. The certificates queued in this file were not "
+                    "reported; fix or delete the file",
+                    file=sys.stderr,
+                )
+                continue
+            await _send(manager, entries)
+            await file.unlink(missing_ok=True)
+
+
+async def _send(manager: Manager, entries: Sequence[Entry]) -> None:
+    """Report what certspotter has found. Raises ManagerUnavailable, and ManagerRefused if a retry may help."""
+    if not entries:
+        return
+    try:
+        await manager.tell_found({"by": _CERTSPOTTER, "found": entries})
+    except ManagerRefused as error:
+        if error.status != httpx.codes.BAD_REQUEST:
+            raise
+        print(error, file=sys.stderr)
+    else:
+        print(f"{len(entries)} certificate(s) reported to the server, source: {_CERTSPOTTER}")

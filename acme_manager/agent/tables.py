@@ -1,0 +1,110 @@
+"""Prints the tables of the subcommands: coloured in a terminal, plain columns elsewhere, JSON on request."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from rich import box
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from acme_manager.agent.planning import StepKind
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.times import parse_time
+
+_WIDE = 1000  # columns without a terminal, so that nothing is cut off or wrapped
+_NONE = (
+    "no certificates to show. `status` shows the certificates in the agent's configuration, and `list` shows those on "
+    "the server that this token may read"
+)
+_SOON, _VERY_SOON = 14, 3  # days left
+_DAY = 86400.0
+_COLOURS = {
+    StepKind.KEEP: "dim",
+    StepKind.CREATE: "green",
+    StepKind.DELETE: "red",
+    StepKind.REMOVE: "red",
+    StepKind.SCHEDULE: "yellow",
+}
+
+
+class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One certificate, as `status` and `list` show it; None means unknown or not applicable."""
+
+    certificate: str
+    names: Sequence[str] = ()
+    days_left: int | None = None
+    next_renewal: str | None = None
+    installed: str | None = None
+    served: str | None = None
+    verification: str | None = None  # a code for `served`, for scripts
+    delivered: str | None = None  # to all destinations
+    to_do: str | None = None
+    tlsa: str | None = None  # the data of the TLSA record for the installed certificate's key
+
+
+def row_of(identity: str, present: Certificate | None, now: datetime) -> StatusRow:
+    """Return a row with what the server knows about a certificate."""
+    if present is None:
+        return StatusRow(certificate=identity)
+    names = [present.domain, *(one.strip() for one in present.san.split(",") if one.strip())]
+    left: int | None = None
+    with suppress(ValueError):
+        left = days_until(parse_time(present.expires), now)
+    renewal = present.renewal_date.split(" ")[0] or None
+    return StatusRow(certificate=identity, names=names, days_left=left, next_renewal=renewal)
+
+
+def days_until(end: datetime, now: datetime) -> int:
+    """Return the number of whole days until a time; negative once the time has passed."""
+    return int((end - now).total_seconds() // _DAY)
+
+
+def show_certificates(rows: Sequence[StatusRow], *, as_json: bool) -> None:
+    """Print a table of certificates; columns without any values are left out."""
+    found = [msgspec.structs.asdict(row) for row in rows]
+    columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in found)]
+    show(found, columns, as_json=as_json)
+
+
+def show(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
+    """Print rows: a table with these columns, or all that they have as JSON."""
+    if as_json or not rows:
+        print(json.dumps(rows, indent=2) if as_json else _NONE, file=sys.stdout if as_json else sys.stderr)
+        return
+    output = console()
+    table = Table(box=box.SIMPLE_HEAD if output.is_terminal else None, pad_edge=False, header_style="bold")
+    for name in columns:
+        table.add_column(name.replace("_", " ").upper(), justify="right" if name == "days_left" else "left")
+    for row in rows:
+        cells = [_cell(name, row[name]) for name in columns]
+        plain = [Text(cell.plain.replace("\n", ",")) for cell in cells]
+        table.add_row(*(cells if output.is_terminal else plain))
+    output.print(table)
+
+
+def _cell(name: str, value: Any) -> Text:
+    if value is None:
+        return Text("-", "dim")
+    if name == "action":
+        return Text(value, _COLOURS.get(value, "cyan"))
+    if name == "names":
+        return Text("\n".join(value) if value else "-")
+    if name == "days_left":
+        return Text(str(value), "bold red" if value < _VERY_SOON else "yellow" if value < _SOON else "green")
+    if name in {"installed", "served", "delivered"}:
+        return Text(value, "green" if value == "yes" else "yellow")
+    return Text(str(value))
+
+
+def console() -> Console:
+    """Return the console for standard output."""
+    default = Console(highlight=False)
+    return default if default.is_terminal else Console(highlight=False, width=_WIDE)

@@ -1,0 +1,224 @@
+"""Routes for a leaked key and for a host that must lose its access. The web UI uses the same two actions."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Literal
+
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.api.auth import for_administrators, require_caller, require_scope
+from acme_manager.api.bodies import read_body
+from acme_manager.api.forward import on_leader
+from acme_manager.api.openapi import API_KEY, BEARER, WRITE, describe
+from acme_manager.api.request import current_request, services
+from acme_manager.api.responses import answer
+from acme_manager.api.tokens import revoke_noted
+from acme_manager.domain.bulk_operation import Operation
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.request import LockOutParams, Reason, ReplaceKeyParams, listed, parse_reason
+from acme_manager.domain.token import Scope
+from acme_manager.errors import Conflict, InvalidRequest
+from acme_manager.services.access.host_access import LockOutPlan
+from acme_manager.services.bulk_operations.preview import Reader, check_ending
+
+routes = Blueprint("emergencies", __name__, url_prefix="/api/v1")
+
+_NOT_FINAL = frozenset({Reason.certificateHold, Reason.removeFromCRL})
+
+
+class ReplaceKeyAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A key replacement that has started.
+
+    - `operation`: the ID of the bulk operation that replaces the key.
+    - `old_serial`: the serial number that will be revoked.
+    - `key_generated_by`: who generates the new key. For `host`, a host without an agent must send a new CSR.
+    - `readers`: the tokens that can read a new server-generated key. Only shown to the admin API key.
+    """
+
+    operation: str
+    old_serial: str
+    key_generated_by: Literal["server", "host", "acme_client"]
+    readers: list[Reader] = []
+
+
+class LockedOutToken(msgspec.Struct, frozen=True, kw_only=True):
+    """A token that the lock-out of a host revokes. `shared_with` lists other hosts that use the same token."""
+
+    id: str
+    purpose: str
+    shared_with: list[str]
+
+
+class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate that the lock-out of a host revokes. `shared_with` lists other hosts that use it.
+
+    With the `action` `revoke`, the certificate is also deleted. With `replace`, the other hosts first get a new
+    certificate with a new key.
+    """
+
+    key: str
+    serial: str
+    action: Literal["revoke", "replace"]
+    shared_with: list[str]
+
+
+class LockOutAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """The tokens and certificates that the lock-out of a host revokes.
+
+    `operations` are the IDs of the bulk operations that revoke the certificates.
+    """
+
+    tokens: list[LockedOutToken]
+    certificates: list[LockedOutCertificate]
+    operations: list[str]
+
+
+@routes.post("/certificate/replace-key")
+@describe(
+    {202: ReplaceKeyAnswer}, body=ReplaceKeyParams, security=(BEARER, API_KEY), problems=(*WRITE, 403, 404, 409, 429)
+)
+@on_leader("certificate.replace_key")
+async def replace_key() -> Response:
+    """Replace the private key of a certificate.
+
+    Reissues the certificate with a new key, then revokes the old certificate and its predecessors from earlier
+    renewals. If an agent generated the old key, the agent generates the new key. The token's rate limit does not apply,
+    but with a token, each certificate's key can be replaced at most five times a day. Requires the scope `update`, or
+    the admin API key.
+    """
+    caller = require_caller()
+    params = await read_body(ReplaceKeyParams, strict=True)
+    if caller is None and not params.owner:
+        raise InvalidRequest(
+            "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
+        )
+    id = params.id_for(caller.username if caller else params.owner)
+    current_request().audited = id.key
+    if caller is not None:
+        require_scope(caller, Scope.UPDATE)
+        if params.end_tokens or params.owner not in {"", caller.username}:
+            where = "end_tokens" if params.end_tokens else "owner"
+            raise InvalidRequest(
+                f"'{where}' requires the admin API key: remove the field, or authenticate with X-API-Key", where
+            )
+    certificate = services().certificates.present(id, caller)
+    reason = revocation_reason(params.reason)
+    operation = await start_key_replacement(certificate, reason, params.end_tokens, limited=caller is not None)
+    readers = await services().emergencies.readers(certificate) if caller is None else ()
+    started = ReplaceKeyAnswer(
+        operation=operation.id,
+        old_serial=certificate.serial,
+        key_generated_by=key_generator(certificate),
+        readers=[Reader.of(token) for token in readers],
+    )
+    return answer(started, 202)
+
+
+@routes.post("/hosts/lock-out")
+@on_leader("host.lock_out")
+@for_administrators({200: LockOutAnswer, 202: LockOutAnswer}, body=LockOutParams, problems=(*WRITE, 403, 404, 409))
+async def lock_out_host() -> Response:
+    """Lock out a compromised host.
+
+    Revokes the tokens that the host's agent has used, then starts revoking the host's certificates. If other hosts use
+    one of these tokens, the response is 409 unless `revoke_shared_tokens` is true. With `preview`, nothing is changed,
+    and the response lists the tokens and certificates that would be revoked.
+    """
+    params = await read_body(LockOutParams, strict=True)
+    request = current_request()
+    request.audited = f"{params.owner}/{params.host}"
+    reason = revocation_reason(params.reason)
+    plan = services().host_access.lock_out_plan(params.owner, params.host)
+    if params.preview:
+        request.action = None
+        return answer(_lock_out_answer(plan, ()))
+    if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
+        raise Conflict(
+            f"nothing was revoked: '{params.host}' shares its token with {listed(plan.hosts_sharing_tokens)}, which "
+            "would lose access too. Send 'revoke_shared_tokens': true to revoke the token anyway, then give a new "
+            "token to the other hosts that used it"
+        )
+    return answer(_lock_out_answer(plan, await lock_out(plan, reason)), 202)
+
+
+def revocation_reason(text: str) -> Reason:
+    """Parse the reason of a permanent revocation. Raises InvalidRequest."""
+    reason = parse_reason(text)
+    if reason is None or reason in _NOT_FINAL:
+        raise InvalidRequest(
+            "'reason' must be a permanent revocation reason, such as keyCompromise or superseded", "reason"
+        )
+    return reason
+
+
+def key_generator(certificate: Certificate) -> Literal["server", "host", "acme_client"]:
+    """Return who generates the key of a certificate."""
+    if certificate.acme_account:
+        return "acme_client"
+    return "host" if certificate.csr else "server"
+
+
+async def start_key_replacement(
+    certificate: Certificate, reason: Reason, end_tokens: Collection[str], *, limited: bool
+) -> Operation:
+    """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and note both for the audit log.
+
+    Raises InvalidRequest for a token that can't read the key, and what Emergencies.replace_keys raises.
+    """
+    request, emergencies = current_request(), services().emergencies
+    readers = await emergencies.readers(certificate) if end_tokens else ()
+    check_ending(end_tokens, readers)
+    revoke_tokens = partial(revoke_noted, [token for token in readers if token.id in end_tokens])
+    operation = await emergencies.replace_keys([certificate], reason, request.who, limited=limited, first=revoke_tokens)
+    request.owner = certificate.owner
+    request.changed = f"reason: {reason.name}; bulk operation {operation.id}"
+    return operation
+
+
+async def lock_out(plan: LockOutPlan, reason: Reason) -> Sequence[Operation]:
+    """Revoke a host's tokens and certificates, and note that for the audit log. Return the operations that started.
+
+    The tokens go first: otherwise the agent would obtain a new certificate. The host's report goes last, so that the
+    same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
+    """
+    request, emergencies = current_request(), services().emergencies
+    if not plan.report.senders and not plan.tokens:
+        raise Conflict(
+            f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
+            "not reported since the server was upgraded. Find out which token the agent on that host is configured "
+            "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
+        )
+    await revoke_noted([used.token for used in plan.tokens], dismiss_hosts=False)
+    revoked = [used.certificate for used in plan.certificates if not used.is_replaced]
+    replaced = [used.certificate for used in plan.certificates if used.is_replaced]
+    operations = []
+    if revoked:
+        operations.append(await emergencies.revoke(revoked, reason, request.who))
+    if replaced:
+        operations.append(await emergencies.replace_keys(replaced, reason, request.who))
+    await services().host_records.dismiss([plan.report])
+    tokens = listed(used.token.id for used in plan.tokens) or "none"
+    certificates = listed(used.certificate.key for used in plan.certificates) or "none"
+    request.owner = plan.report.owner
+    request.changed = f"reason: {reason.name}; tokens: {tokens}; certificates: {certificates}"
+    return operations
+
+
+def _lock_out_answer(plan: LockOutPlan, operations: Sequence[Operation]) -> LockOutAnswer:
+    tokens = [
+        LockedOutToken(id=used.token.id, purpose=used.token.purpose, shared_with=list(used.shared_with))
+        for used in plan.tokens
+    ]
+    certificates = [
+        LockedOutCertificate(
+            key=used.certificate.key,
+            serial=used.certificate.serial,
+            action="replace" if used.is_replaced else "revoke",
+            shared_with=list(used.shared_with),
+        )
+        for used in plan.certificates
+    ]
+    return LockOutAnswer(tokens=tokens, certificates=certificates, operations=[started.id for started in operations])

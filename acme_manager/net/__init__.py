@@ -1,0 +1,1 @@
+"""The outgoing HTTP client: connection pool, proxies and TLS contexts."""

@@ -1,0 +1,1 @@
+"""Logging and the Prometheus registry of a process."""

@@ -1,0 +1,535 @@
+"""One node of the ring, as the rest of the program sees it: the shared map, the leader, and the members.
+
+Its parts find each other here. What belongs to none of them are events that concern several, and a few periodic tasks.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime, timedelta
+from typing import Any
+
+import attrs
+import msgspec
+import structlog
+import trio
+from prometheus_client import CollectorRegistry
+from typing_extensions import override
+
+from acme_manager import __version__
+from acme_manager.config.address import join_host_port
+from acme_manager.domain.runbook import runbook
+from acme_manager.errors import (
+    Conflict,
+    InvalidRequest,
+    NoQuorum,
+    NotFound,
+    NotLeader,
+    RingNotReady,
+    StorageUnavailable,
+    Unavailable,
+)
+from acme_manager.ports import Clock, Cluster
+from acme_manager.ring import directory
+from acme_manager.ring.belonging import Belonging, Resolve, Search
+from acme_manager.ring.directory import Directory, shown
+from acme_manager.ring.election.fence import Fence, fence_from_json, fence_to_json
+from acme_manager.ring.election.leadership import Leadership
+from acme_manager.ring.election.leases import majority
+from acme_manager.ring.election_driver import ELECTED_BY, ElectionDriver
+from acme_manager.ring.fencing import StoredFence
+from acme_manager.ring.members.membership import Membership
+from acme_manager.ring.metrics import RingCollector
+from acme_manager.ring.protocol.envelope import Keyring
+from acme_manager.ring.protocol.meta import encode_meta, origin_of
+from acme_manager.ring.protocol.meta import parse_untrusted as parse_meta
+from acme_manager.ring.replica import Replica
+from acme_manager.ring.seeds import Resolver
+from acme_manager.ring.settings import RingSettings
+from acme_manager.ring.shared_map.entries import Stamp
+from acme_manager.ring.storage_watch import StorageWatch
+from acme_manager.ring.swim import Swim
+from acme_manager.ring.transport import UdpTcpTransport, Wire
+from acme_manager.ring.types import Member, MemberStatus
+from acme_manager.util.concurrency import Bell, background
+
+_log = structlog.get_logger(__name__)
+
+_HAND_OVER = 1.5  # seconds that a shutdown waits for a successor, or for storage to note that there is none
+_GOODBYE = 1.5  # and, at most, for the departure to be announced
+_SUCCESSOR_PATIENCE = 1.0  # seconds that a stopping leader waits for a successor
+_GO_BY_RECORDS = 0.1  # seconds between two looks at what members say about themselves, however many there are
+_NAMED = 10  # strangers
+_FENCE_KEY = "ring/fence"
+
+
+class Ring(Cluster):
+    """The ports Cluster and SharedMap, for a node among others. Created by `open_ring`."""
+
+    nursery: trio.Nursery  # of all its tasks
+
+    def __init__(
+        self,
+        settings: RingSettings,
+        *,
+        transport: UdpTcpTransport,
+        fences: StoredFence,
+        clock: Clock,
+        rng: random.Random,
+        resolve: Resolve,
+    ) -> None:
+        now, config = trio.current_time(), settings.config
+        self.settings = settings
+        self.address = settings.address.advertised(transport.address)
+        self.transport, self.clock = transport, clock
+        self.forgotten: Callable[[str], None] = lambda _address: None
+        """Told the address of each member that this node forgets."""
+        self.ready = trio.Event()  # the others' state is here, there are no others, or waiting for it timed out
+        self.heartbeats = 0
+        self._api_url = settings.api_url
+        self._outdated: set[str] = set()  # members that can't read everything in storage
+        self.belonging = Belonging(lambda _origin: self._describe())
+        self.wire = Wire(transport, settings.envelope)
+        membership = Membership(config, self.name, self.address, encode_meta(self._api_url), rng, now)
+        self.swim = Swim(self, membership, rng)
+        self.replica = replica = Replica(self, starts=int(clock.now().timestamp()))
+        self.get, self.items, self.watch = replica.get, replica.items, replica.watch  # the port SharedMap
+        self.put, self.put_all, self.remove = replica.put, replica.put_all, replica.remove
+        self.directory = Directory(self.name, membership, self.replica.copy.get, now)
+        core = Leadership(settings.lease, self.name, rng, now)
+        if settings.force_new_cluster:
+            _log.warning(
+                "FORCING A NEW CLUSTER: this node becomes the only node that votes in leader elections. This is "
+                "safe only if all other nodes are permanently shut down: stop any that still run",
+                name=self.name,
+                remedy=(
+                    "remove -ring.force-new-cluster from this node's flags now, so that the next start does not "
+                    "force a new cluster again"
+                ),
+            )
+            core.force_new_cluster()
+        self._storage = StorageWatch(self, fences)
+        self.election = ElectionDriver(self, core)
+        self.search = Search(self, resolve)
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Start all parts. The one that listens to the network starts last, so that nothing arrives too early."""
+        self.nursery = nursery
+        for loop in (self.election.run, *self.replica.loops):
+            nursery.start_soon(loop)
+        self.belonging.found(await self.storage.first_look())
+        for loop in (*self.swim.loops, self.storage.run, self._watch_records, self.search.run, self._begin, self._beat):
+            nursery.start_soon(loop)
+        self._members_changed()
+        self.say_record()
+
+    @override
+    def use_tls(self, yes: bool) -> None:
+        """Announce the URL of the API with `https` or `http`."""
+        address = self.settings.api_url.partition("://")[2]
+        if address and not self.settings.api_url_given:
+            self._api_url = f"{'https' if yes else 'http'}://{address}"
+            self._describe()
+
+    def _describe(self) -> None:
+        """Announce where the API is, and which cluster this node is in."""
+        meta = encode_meta(self._api_url, self.belonging.origin)
+        self.swim.perform(self.swim.core.update_meta(meta, trio.current_time()))
+
+    async def hand_over(self) -> None:
+        """Give up leadership, and wait until another node has it, or it is noted that none has.
+
+        The caller sets a timeout.
+        """
+        has_successor = any(peer.name in self.voters for peer in self.directory.peers())
+        if not self.election.resign():
+            return
+        with trio.move_on_after(_SUCCESSOR_PATIENCE if has_successor else 0) as scope:
+            await self.election.handed_over()
+        if scope.cancelled_caught:
+            with suppress(Unavailable, ValueError):
+                await self.election.vacate()
+
+    async def leave(self) -> None:
+        """Leave the ring. The caller sets a timeout."""
+        if not self.settings.keep_on_shutdown:
+            self.replica.remove_facts()
+        await self.swim.leave()
+
+    # --- the shared map
+
+    @override
+    def put_fact(self, name: str, value: bytes) -> None:
+        self.replica.put_fact(name, value)
+
+    @override
+    def proven_fact(self, member: str | None, name: str) -> bytes | None:
+        return None if self.wire.envelope.keyring.reads_plaintext else self.get(f"member/{member}/{name}")
+
+    @override
+    def stamp(self) -> str:
+        stamp = self.replica.copy.highest
+        return f"{stamp.term}.{stamp.sequence}"
+
+    @override
+    async def wait_for(self, stamp: str) -> None:
+        """Raises InvalidRequest if it is not a valid stamp."""
+        term, _, sequence = stamp.partition(".")
+        if not (term.isascii() and term.isdigit() and sequence.isascii() and sequence.isdigit()):
+            raise InvalidRequest(
+                f"internal error: the leader's cluster state version '{stamp}' does not have the form TERM.SEQUENCE; "
+                "report this as a bug"
+            )
+        await self.replica.wait_for(Stamp(int(term), int(sequence)))
+
+    @override
+    async def replicated(self) -> None:
+        await self.replica.replicated()
+
+    # --- leadership
+
+    @property
+    @override
+    def name(self) -> str:
+        return self.settings.name
+
+    @override
+    def leads(self) -> bool:
+        return self.election.term() is not None
+
+    @override
+    async def confirm(self, *, recent: float = 0.0) -> None:
+        await self.election.confirm(recent=recent)
+
+    @override
+    def leader(self) -> str | None:
+        return self.election.leader()
+
+    @override
+    async def leader_changed(self) -> None:
+        await self.election.changed.park()
+
+    @override
+    def leader_url(self) -> str | None:
+        return self.directory.api_url(self.leader())
+
+    # --- members
+
+    @override
+    def members(self) -> Sequence[Mapping[str, Any]]:
+        leader, voters, format, found = self.leader(), self.voters, self.format(), []
+        for member in sorted(self.directory.members(), key=lambda member: member.name):
+            record = self.directory.record(member.name)
+            if member.status is MemberStatus.LEFT and record is None and parse_meta(member.meta) is not None:
+                continue  # it removed its record, because it should not be shown after shutdown
+            found.append(shown(member, record, self.heard(member), leader=leader, voters=voters, format=format))
+        return found
+
+    @override
+    def format(self) -> int:
+        return self.storage.format()
+
+    @property
+    @override
+    def storage(self) -> StorageWatch:
+        return self._storage
+
+    @override
+    def forget(self, name: str) -> None:
+        """Raises `why_not()` unless this node leads, since the leader's view is what counts."""
+        if not self.leads():
+            raise self.why_not()
+        member = self.directory.get(name)
+        if member is not None and member.status in {MemberStatus.ALIVE, MemberStatus.SUSPECT}:
+            raise Conflict(
+                f"the node '{name}' is alive, or was moments ago, and can't be removed; stop it first, and wait until "
+                "it is shown as down on the Cluster page"
+            )
+        if member is None and name not in self.voters:
+            raise NotFound(f"the cluster has no node '{name}'; the Cluster page lists the node names")
+        _log.warning(
+            "node removed from the cluster by an administrator. No action is needed if the removal was intended",
+            member=name,
+        )
+        self.election.forget(name)
+        self.swim.perform(self.swim.core.forget(name, trio.current_time()))
+        if member is not None:
+            self.forgotten(member.address[0])
+
+    @override
+    def statistics(self) -> Mapping[str, Any]:
+        """Return a snapshot. Counters run since startup; sizes are in bytes unless named otherwise."""
+        copy, fence = self.replica.copy, self.fence
+        return {
+            "ready": self.ready.is_set(),
+            "encrypted": not self.wire.envelope.keyring.reads_plaintext,
+            "unencrypted_and_reachable": self.is_open,
+            "term": self.election.term(),
+            "leader_term": fence.term if fence is not None else None,
+            "leader_since": fence.since if fence is not None else None,
+            "leader_elsewhere": self.election.elsewhere(),
+            "terms_begun": self.election.terms_begun,
+            "terms_lost": self.election.terms_lost,
+            "voters": list(self.voters),
+            "storage_refused": self.storage.trouble is not None,
+            "strangers": self.directory.strangers(),
+            "heartbeats": self.heartbeats,
+            **self.swim.core.statistics(),
+            "map": {
+                "keys": dict(copy.sizes),
+                "tombstones": dict(copy.deleted),
+                "tombstones_removed": dict(self.replica.tombstones_removed),
+                "waiting": self.replica.waiting,
+                **attrs.asdict(self.replica.tally),
+            },
+            "exchanges": attrs.asdict(self.swim.exchanges),
+            "traffic": attrs.asdict(self.transport.traffic),
+            "refusals": {**attrs.asdict(self.wire.refusals), "unknown": self.swim.unknown},
+        }
+
+    def set_keyring(self, keyring: Keyring) -> None:
+        """Use other keys from the next message on. Add a key on all nodes before making it the primary one on any."""
+        self.wire.envelope = attrs.evolve(self.wire.envelope, keyring=keyring)
+        _warn_if_open(self)
+
+    # --- state
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The voters, as far as known."""
+        fence = self.fence
+        return fence.voters if fence is not None else self.storage.voters
+
+    @property
+    def fence(self) -> Fence | None:
+        """The fence record of the newest known term."""
+        # The list of voters changes within a term, and only the leader sees every version. So of two records of one
+        # term, the published one is newer.
+        known = [fence for fence in (self._published_fence(), self.election.fence) if fence is not None]
+        return max(known, key=lambda fence: fence.term, default=None)
+
+    def _published_fence(self) -> Fence | None:
+        value = self.replica.copy.get(_FENCE_KEY)
+        if value is None or self.election.term() is not None:
+            return None
+        with suppress(ValueError):
+            return fence_from_json(json.loads(value))
+        return None
+
+    def heard(self, member: Member) -> datetime | None:
+        """Return when a member last gave this node a sign of life: a packet, or the news that it is alive."""
+        now, signs = trio.current_time(), [self.swim.heard.get(member.address)]
+        if member.name == self.name:
+            signs.append(now)
+        elif member.status is MemberStatus.ALIVE:
+            signs.append(member.since)
+        at = max((sign for sign in signs if sign is not None), default=None)
+        return None if at is None else self.clock.now() - timedelta(seconds=now - at)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether strangers may take part: plaintext is read, and other hosts can reach the address."""
+        return self.wire.envelope.keyring.reads_plaintext and not self.settings.address.on_loopback
+
+    @override
+    def why_not(self) -> Unavailable:
+        """Return why this node can't write: the most specific reason that applies."""
+        if self.storage.trouble is not None:
+            return self.storage.trouble
+        leader = self.election.leader()
+        if leader is not None and leader != self.name:
+            return NotLeader(
+                f"this node is not the leader; '{leader}' is the leader. Try again in a few seconds", leader
+            )
+        if not self.ready.is_set():
+            return RingNotReady(
+                "this node has just started and has not received the state of the other nodes yet; try again in a "
+                "few seconds",
+                1.0,
+            )
+        if (cut_off := self.cut_off()) is not None:
+            outlook = self.election.outlook()
+            return NoQuorum(f"{cut_off}; {outlook}") if outlook else cut_off
+        if trouble := self.election.trouble or self.election.unwritten.reason:
+            return StorageUnavailable(
+                f"there is no leader, and none can be elected while storage is unavailable: {trouble}"
+            )
+        outlook = self.election.outlook(after=ELECTED_BY) or "one will be elected within seconds"
+        there = self.election.elsewhere()
+        return NotLeader(outlook if there else f"there is currently no leader; {outlook}", there)
+
+    def cut_off(self, *well: MemberStatus) -> NoQuorum | None:
+        """Return which voters are missing if those that are alive, or in another of these states, are no majority."""
+        voters, well = self.voters, (MemberStatus.ALIVE, *well)
+        here = [name for name in voters if (member := self.directory.get(name)) and member.status in well]
+        if not voters or len(here) >= majority(len(voters)):
+            return None
+        gone = ", ".join(name for name in voters if name not in here)
+        return NoQuorum(
+            f"only {len(here)} of {len(voters)} voting nodes can be reached, which is no quorum; unreachable: {gone}"
+        )
+
+    # --- events from membership
+
+    def stranger_met(self, stranger: Member) -> None:
+        """Remember a node of another cluster, and tell the others."""
+        self.belonging.met(stranger, trio.current_time())
+        self.say_record()
+        if self.ready.is_set():
+            self.search.must_visit()
+
+    def member_changed(self, member: Member) -> None:
+        """Go by a member's new state."""
+        if not self.belonging.origin.storage and (origin := origin_of(member.meta)).joined:
+            self.belonging.found(origin.storage)
+        self.directory.noted(member, trio.current_time())
+        if (not self.replica.synced.is_set() or self.belonging.waits) and self.directory.is_peer(member):
+            self.replica.sync_soon(member)
+        self._members_changed()
+
+    def _members_changed(self) -> None:
+        self.belonging.members_changed(self.directory.ours())
+        electorate = list(self.directory.electorate(self.storage.format(), self.storage.identity))
+        outdated = {peer.name for peer in electorate if peer.outdated and peer.present}
+        for name in outdated - self._outdated:
+            _log.warning(
+                "a node runs a version that is too old for the storage format, and can't become leader; upgrade that "
+                "node",
+                member=name,
+            )
+        self._outdated = outdated
+        self.election.members_changed(electorate)
+        self.storage.members_changed()
+
+    # --- events from leadership
+
+    def other_leader(self) -> Member | None:
+        """Return the leader, if it is another node."""
+        name = self.election.leader()
+        return None if name == self.name else self.directory.get(name)
+
+    def led_by(self, name: str | None) -> None:
+        """Sync with a new leader."""
+        self.storage.members_changed()
+        leader = self.other_leader() if name else None
+        if leader is not None:
+            self.replica.sync_soon(leader)
+
+    def publish_fence(self) -> None:
+        """Publish who holds token 0 and who is a voter: other nodes have no reason to read the record in storage."""
+        if self.election.fence is not None and self.election.term() is not None:
+            with suppress(Unavailable):
+                self.replica.write(_FENCE_KEY, json.dumps(fence_to_json(self.election.fence)).encode())
+
+    # --- periodic tasks
+
+    async def _watch_records(self) -> None:
+        """As the leader, go by what members say about themselves as soon as they say it."""
+        news = Bell()
+
+        def changed(key: str, _value: bytes | None) -> None:
+            if key.endswith(f"/{directory.FACT}") and self.election.term() is not None:
+                news.ring()
+
+        with self.replica.watch("member/", changed):
+            while True:
+                await news.wait()
+                self._members_changed()
+                await trio.sleep(_GO_BY_RECORDS)
+
+    async def _begin(self) -> None:
+        """Take part fully once this node has what it needs for that."""
+        await self.search.over()
+        self.directory.we_joined(trio.current_time())
+        self.ready.set()
+        self.say_record()
+        self._members_changed()
+
+    async def _beat(self) -> None:
+        while True:
+            await trio.sleep(self.settings.heartbeat_period)
+            self.heartbeats += 1
+            self.say_record()
+            self._members_changed()
+
+    def say_record(self) -> None:
+        """Publish what this node says about itself."""
+        found = self.belonging.strangers(trio.current_time())
+        strangers = sorted(f"{one.name} ({join_host_port(*one.address)})" for one in found)  # who may have our names
+        record = directory.NodeRecord(
+            version=__version__,
+            token=directory.token_of(self.name),
+            health=self.swim.core.health_score,
+            joining=not self.ready.is_set(),
+            trouble=str(self.storage.trouble or ""),
+            storage=self.storage.identity,
+            reads=self.settings.reads,
+            strangers=tuple(strangers[:_NAMED]),
+        )
+        self.replica.put_fact(directory.FACT, msgspec.msgpack.encode(record))
+
+
+@asynccontextmanager
+async def open_ring(
+    settings: RingSettings,
+    *,
+    transport: UdpTcpTransport,
+    fences: StoredFence,
+    clock: Clock,
+    rng: random.Random,
+    registry: CollectorRegistry | None = None,
+    resolve: Resolve | None = None,
+) -> AsyncIterator[Ring]:
+    """Take part in the ring for the duration of a block. Does not wait for other nodes: see `Ring.ready`.
+
+    At the end, the node hands over leadership and announces that it leaves, within 3 s. If the socket is lost, the
+    block ends with that error: a member that no longer listens is worse than a dead one.
+    """
+    ring = Ring(
+        settings,
+        transport=transport,
+        fences=fences,
+        clock=clock,
+        rng=rng,
+        resolve=resolve or Resolver(settings.address.host).addresses,
+    )
+    if registry is not None:
+        registry.register(RingCollector(ring))
+    _log.info(
+        "cluster gossip started", name=ring.name, address=join_host_port(*ring.address), seeds=len(settings.seeds)
+    )
+    _warn_if_open(ring)
+    async with background() as nursery:
+        await ring.start(nursery)
+        try:
+            yield ring
+        finally:
+            dying = trio.current_effective_deadline() == -math.inf
+            goodbye = min(_GOODBYE, settings.config.leave_timeout)
+            with trio.move_on_after(0 if dying else _HAND_OVER + goodbye, shield=True):
+                with trio.move_on_after(_HAND_OVER):
+                    await ring.hand_over()
+                await ring.leave()
+
+
+def _warn_if_open(ring: Ring) -> None:
+    address = ring.settings.address
+    if address.on_loopback:
+        # Without an API URL it runs alone anyway.
+        log = _log.warning if ring.settings.api_url and not address.chosen else _log.info
+        log(
+            "cluster gossip listens on loopback only, so no other host can join; for a multi-node cluster, set "
+            "-ring.instance-addr",
+            address=ring.address[0],
+        )
+    elif ring.is_open:
+        _log.warning(
+            "CLUSTER GOSSIP TRAFFIC IS NOT ENCRYPTED: anyone who can reach the gossip port can read and change the "
+            "cluster state, and disrupt the cluster",
+            address=join_host_port(*ring.address),
+            remedy=runbook()["encryption"].advice,
+        )

@@ -1,0 +1,85 @@
+"""What a program says, without the secrets that it was given: its words may repeat the values of its variables."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Any
+from urllib.parse import quote, quote_plus
+
+from acme_manager.util.files import read_value
+
+_MASK = "****"
+_SHORTEST = 4  # masking shorter values would blank out half of what is said
+_SECRET = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
+_FILE = "_FILE"  # ends the name of a variable that has the path of a file with the value
+_PATH = "_PATH"  # ends one that has the path of anything: KEY_PATH is no key
+_NAMES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # of an object in Kubernetes
+_PUBLIC_SUFFIXES = ("_PROVIDER", "_REGION")  # variables with identifiers such as route53 or eu-west-1
+_IDENTIFIER = re.compile(r"[a-z][a-z0-9_-]{1,31}")
+_PLAIN = re.compile(r"(https?://)?([a-z0-9_-]+\.)+[a-z]{2,}(:[0-9]+)?/?|(/[\w.-]+)+/?|[0-9]{1,5}[a-z]?|[a-z_]+")
+
+# The end of a program's output may begin within a key.
+_KEY = re.compile(
+    r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)"
+    r"|\A[\w+/=\s\\]+-----END [A-Z ]*PRIVATE KEY-----",
+    re.DOTALL,
+)
+
+
+class Mask:
+    """Hides the values of an environment, but for what an error needs to be understood: names, addresses, numbers."""
+
+    def __init__(self, env: Mapping[str, str]) -> None:
+        hidden = {spelling for value in _secrets(env) for line in value.splitlines() for spelling in _spellings(line)}
+        found = sorted((one for one in hidden if len(one) >= _SHORTEST), key=len, reverse=True)
+        self._hidden = re.compile("|".join(map(re.escape, found))) if found else None
+
+    def text(self, text: str) -> str:
+        """Return a text with the secrets and all private keys masked."""
+        text = _KEY.sub(_MASK, text)
+        return text if self._hidden is None else self._hidden.sub(_MASK, text)
+
+    def document(self, value: Any) -> Any:
+        """Return a JSON document with the secrets masked in all of its texts."""
+        if isinstance(value, str):
+            return self.text(value)
+        if isinstance(value, dict):
+            return {name: self.document(one) for name, one in value.items()}
+        return [self.document(one) for one in value] if isinstance(value, list) else value
+
+
+def _secrets(env: Mapping[str, str]) -> Iterator[str]:
+    """Yield the values that may be secret, also those in files."""
+    for name, value in env.items():
+        if name.endswith(_FILE):
+            with suppress(ValueError):  # only the program can read it
+                yield read_value(value)
+        elif name in _NAMES or (name.endswith(_PATH) and value.startswith("/")):
+            continue
+        elif _SECRET.search(name) or not (_is_plain(value) or _is_public_identifier(name, value)):
+            yield value
+
+
+def _is_public_identifier(name: str, value: str) -> bool:
+    """Return True for the name of a provider or a region. In other variables, a word with digits may be a password."""
+    return name.endswith(_PUBLIC_SUFFIXES) and _IDENTIFIER.fullmatch(value) is not None
+
+
+def _is_plain(value: str) -> bool:
+    if _PLAIN.fullmatch(value):
+        return True
+    with suppress(ValueError):
+        return bool(ip_address(value.strip("[]")))
+    return False
+
+
+def _spellings(line: str) -> Iterator[str]:
+    """Yield a text as programs write it: as it is, in JSON, and in URLs."""
+    yield from (line, line.strip(), json.dumps(line)[1:-1], json.dumps(line, ensure_ascii=False)[1:-1])
+    octets = os.fsencode(line)
+    yield from (quote(octets), quote(octets, safe=""), quote_plus(octets))

@@ -1,0 +1,165 @@
+"""The program to run, and the copy of it that is executed.
+
+The file is hashed while it is being copied, so swapping it after the check has no effect.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import os
+import pwd
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+import trio
+
+from acme_manager.errors import AcmeManagerError
+from acme_manager.util.files import DISK_FULL
+
+LIMITS = ("as", "core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack")
+"""The resource limits that can be set, named as in `prlimit` (setrlimit(2))."""
+
+_LARGEST = 512 << 20  # bytes
+_CHUNK = 1 << 20
+ANOTHER_FOLDER = (
+    "set TMPDIR to a writable directory that allows execution (for the service, in its file in /etc/default), then "
+    "restart the service"
+)
+_HEAD = 256  # bytes; Linux reads the first line no further
+_ELF, _MACHINE = b"\x7fELF", slice(18, 20)  # elf(5)
+_ALSO_RUNS = {b"\x3e\x00": b"\x03\x00", b"\xb7\x00": b"\x28\x00"}  # 32-bit programs on x86-64 and AArch64
+
+
+class ProgramRefused(AcmeManagerError):
+    """The program was not started: it is not the one that was checked, or it can't be executed."""
+
+
+class Program(msgspec.Struct, frozen=True, kw_only=True):
+    """The program to run, and its limits."""
+
+    path: Path
+    checksum: str | None = None  # SHA-256 in hex; None: not checked
+    user: str = ""  # to run as; empty: the server's own user
+    limits: Mapping[str, int] = {}  # by the names in LIMITS, in the units of setrlimit(2)
+    interpreter: tuple[str, ...] = ()  # command to start it with; empty: it is executed directly
+
+    def account(self) -> pwd.struct_passwd | None:
+        """Return the user to switch to; None if that is the current one. Raises ProgramRefused."""
+        try:
+            account = pwd.getpwnam(self.user) if self.user else None
+        except KeyError:
+            raise ProgramRefused(
+                f"{self.path} can't be run as user '{self.user}': there is no such user; create the user, or "
+                "configure an existing one"
+            ) from None
+        return account if account and account.pw_uid != os.geteuid() else None
+
+
+def open_program(path: Path) -> io.BufferedReader:
+    """Open a regular file without blocking. Raises OSError and ProgramRefused."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block until it has a writer
+    try:
+        found = os.fstat(descriptor)
+        if not stat.S_ISREG(found.st_mode):
+            raise ProgramRefused(f"{path} is not a regular file; configure the path of an executable file")
+        if not found.st_mode & 0o111:
+            raise ProgramRefused(f"{path} is not executable (chmod +x)")
+        if found.st_size > _LARGEST:
+            raise ProgramRefused(f"{path} is larger than {_LARGEST >> 20} MiB, the limit for external programs")
+        return os.fdopen(descriptor, "rb")
+    except BaseException:
+        os.close(descriptor)
+        raise
+
+
+def unstartable(path: Path) -> str:
+    """Return why the kernel can't execute a file; empty if it can. Raises OSError if the file can't be read."""
+    try:
+        with open_program(path) as source:
+            _see_that_it_starts(path, source.read(_HEAD))
+    except ProgramRefused as error:
+        return str(error)
+    return ""
+
+
+def checked_copy(program: Program, folder: Path) -> tuple[Path, Path]:
+    """Copy the program into `folder`, next to an empty working folder, and return both paths. Raises ProgramRefused.
+
+    Runs in a Trio worker thread. Only the program's user, or that user's group, can read the copy.
+    """
+    copy = folder / program.path.name
+    work = folder / f"{program.path.name}.work"
+    account = program.account()
+    try:
+        if not program.interpreter and os.statvfs(folder).f_flag & os.ST_NOEXEC:
+            raise ProgramRefused(
+                f"{program.path} can't be run: programs are copied to {folder.parent}, which is mounted noexec; "
+                f"{ANOTHER_FOLDER}"
+            )
+        found = _copy(program, copy)
+        copy.chmod(0o500)
+        work.mkdir(0o700)
+        if account:
+            for path, mode in ((folder, 0o710), (copy, 0o550)):
+                os.chown(path, -1, account.pw_gid)
+                path.chmod(mode)
+            os.chown(work, account.pw_uid, account.pw_gid)
+    except OSError as error:
+        as_user = f" as user '{program.user}'" if account else ""
+        where = f": free up space in {folder.parent}, where programs are copied before they run"
+        why = f"{error.strerror or error}{where if error.errno in DISK_FULL else ''}"
+        raise ProgramRefused(f"{program.path} can't be run{as_user}: {why}") from error
+    if program.checksum is not None and found != program.checksum.lower():
+        raise ProgramRefused(
+            f"{program.path} does not match its checksum: its SHA-256 is {found}, the configuration has "
+            f"{program.checksum.lower()}; if you changed the file, update the configured checksum"
+        )
+    return copy, work
+
+
+def _copy(program: Program, copy: Path) -> str:
+    """Copy the program and return the SHA-256 of the copy. Can be cancelled in the middle of a large file."""
+    digest, copied = hashlib.sha256(), 0
+    with open_program(program.path) as source, copy.open("xb") as target:
+        while chunk := source.read(_CHUNK):
+            trio.from_thread.check_cancelled()
+            if not copied and not program.interpreter:
+                _see_that_it_starts(program.path, chunk)
+            digest.update(chunk)
+            copied += target.write(chunk)
+            if copied > _LARGEST:  # the file may grow while it is read
+                raise ProgramRefused(
+                    f"{program.path} is larger than {_LARGEST >> 20} MiB, the limit for external programs"
+                )
+    if not copied:
+        raise ProgramRefused(f"{program.path} is empty")
+    return digest.hexdigest()
+
+
+def _see_that_it_starts(path: Path, head: bytes) -> None:
+    """Check that the kernel can execute it. Its own error would be lost: `prlimit` passes refused files to a shell."""
+    if head.startswith(_ELF):
+        with Path("/proc/self/exe").open("rb") as own:
+            ours = own.read(20)[_MACHINE]
+        if head[_MACHINE] not in {ours, _ALSO_RUNS.get(ours)}:
+            raise ProgramRefused(
+                f"{path} is built for a different CPU architecture; install a build for this machine (see uname -m)"
+            )
+        return
+    line = head[:_HEAD].partition(b"\n")[0]
+    if not line.startswith(b"#!"):
+        raise ProgramRefused(
+            f"{path} is neither a Linux executable nor a script: a script needs a first line such as #!/bin/sh"
+        )
+    if line.endswith(b"\r"):
+        raise ProgramRefused(f"{path} has Windows line endings; convert it with dos2unix")
+    words = line[2:].split(maxsplit=1)
+    if not words or not os.access(words[0], os.X_OK):
+        named = words[0].decode(errors="replace") if words else ""
+        raise ProgramRefused(
+            f"{path} can't be run: its first line names the interpreter '{named}', which is missing"
+            "; install the interpreter, or correct that line"
+        )

@@ -1,0 +1,304 @@
+"""Problems of the node, its cluster and its CAs in plain words, for the home page and for messages."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from operator import attrgetter
+from typing import Any
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.alerts import Trouble
+from acme_manager.domain.budget import ACCOUNT, Bucket
+from acme_manager.domain.causes import PRIVATE_CA
+from acme_manager.domain.condition import Tone
+from acme_manager.domain.rate_limits import LimitKind
+from acme_manager.domain.request import listed
+from acme_manager.domain.runbook import entry_of, runbook
+from acme_manager.domain.titles import address
+from acme_manager.errors import StorageUnavailable, WrongStorage
+from acme_manager.observability.recent_warnings import Warned
+from acme_manager.ports import Clock, Cluster
+from acme_manager.ring.seeds import parse_seed
+from acme_manager.services.activity.fetches import PlainHttp
+from acme_manager.services.alerts.identities import identity_alerts
+from acme_manager.services.backup.backup import LatestBackup
+from acme_manager.services.certificates.identity_scan import IdentityReports
+from acme_manager.services.health.monitors import NodeWatch
+from acme_manager.services.health.readiness import Dependencies, Health, LatestDenial, trouble_of
+from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings
+from acme_manager.services.limits.budgets import IssuerBudget
+from acme_manager.services.renewal.ari import MovedWindows
+from acme_manager.services.runtime.background_tasks import WorkerRuns
+from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.tables import Entries
+from acme_manager.storage.embedded.decisions import CLUSTER, is_about
+
+LEADER = "leader"  # the key of the problem that nobody leads
+_READ_ONLY = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
+PLAIN = "plain callers"  # the key of a problem that people know about, as they are mending it
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Surroundings:
+    """Everything around certificates that can have a problem."""
+
+    cluster: Cluster
+    settings: Settings
+    clock: Clock
+    health: Health
+    storage_denial: LatestDenial
+    dependencies: Dependencies
+    backup: LatestBackup
+    issuer_findings: IssuerFindings
+    worker_runs: WorkerRuns
+    plain: PlainHttp
+    node_watch: NodeWatch
+    moved_windows: Entries[MovedWindows]
+    identity_reports: IdentityReports
+
+
+def troubles(around: Surroundings, budgets: Mapping[str, IssuerBudget], *, all: bool, admin: bool) -> list[Trouble]:
+    """Return the problems, the worst first. Owners get those that affect their certificates, unless they see `all`."""
+    found = [*halting(around, for_owner=not all), *_issuers(around, for_owner=not all)]
+    if all:
+        found += [*_restored(around), *_members(around), *_dependencies(around)]
+        found += [*_workers(around), *_budgets(budgets), *_backup(around), *_windows(around)]
+    if admin:
+        found += [*identity_alerts(around.identity_reports.latest()), *_from_before(around)]
+        found += [*_configuration(around), *_plain_http(around), *_callers(around), *_logs(around)]
+    return sorted(found, key=lambda one: one.tone.rank)
+
+
+def halting(around: Surroundings, *, for_owner: bool = False) -> Iterator[Trouble]:
+    """Yield the alerts that stop all orders and renewals. For `for_owner`, see `known_trouble`."""
+    yield from _leader(around, for_owner=for_owner)
+    yield from _store(around, for_owner=for_owner)
+
+
+def _leader(around: Surroundings, *, for_owner: bool = False) -> Iterator[Trouble]:
+    why = trouble_of(around.cluster)
+    if why is None or _leads_elsewhere(around):
+        return
+    if isinstance(why, WrongStorage):
+        key = f"storage of {around.cluster.name}"
+        yield known_trouble(key, why.runbook_key, "This node", why=why, tone=Tone.BAD, for_owner=for_owner)
+        return
+    runbook_key = "cluster without storage" if isinstance(why, StorageUnavailable) else why.runbook_key or "cluster"
+    detail = f"{_sentence(why)} {_READ_ONLY}"
+    yield known_trouble(LEADER, runbook_key, why=detail, tone=Tone.BAD, page="cluster", for_owner=for_owner)
+
+
+def _store(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
+    wrong = around.health.latest.get("storage")
+    if wrong:
+        detail = (
+            f"{_sentence(wrong)} Until storage works again, no certificate can be saved, and server-generated private "
+            "keys can't be downloaded. Only certificates in this node's memory can be downloaded."
+        )
+        denial = around.storage_denial()
+        runbook_key = denial.runbook_key if denial else "storage"
+        alert = known_trouble("storage", runbook_key, why=detail, tone=Tone.BAD, for_owner=for_owner)
+        yield replace(alert, title=entry_of("storage").title)
+
+
+def _restored(around: Surroundings) -> Iterator[Trouble]:
+    if rollback := around.health.latest.get("restored"):
+        yield known_trouble("restored", "restored", why=rollback)
+
+
+def _issuers(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
+    alert = partial(known_trouble, page="issuers", for_owner=for_owner)
+    for name, finding in around.issuer_findings.all().items():
+        if not finding.ok:
+            runbook_key = _issuer_runbook_key(around.settings.issuers.get(name), finding)
+            yield alert(f"issuer {name}", runbook_key, name, why=finding.error, since=finding.since)
+        if finding.warning:
+            yield alert(f"account at {name}", finding.warning_key, name, why=finding.warning)
+
+
+def _issuer_runbook_key(config: IssuerConfig | None, finding: IssuerFinding) -> str:
+    """Return the runbook entry for a failed health check. A private CA has neither an ACME URL nor an account."""
+    if config is None or config.type != VAULT_PKI:
+        return finding.cause
+    return PRIVATE_CA if finding.directory else "private CA unavailable"
+
+
+def _from_before(around: Surroundings) -> Iterator[Trouble]:
+    for name, finding in around.issuer_findings.all().items():
+        if finding.from_before and finding.new_ca_since is not None:
+            whose = "A certificate" if finding.from_before == 1 else f"{finding.from_before} certificates"
+            detail = f"Issued before {finding.new_ca_since:%Y-%m-%d %H:%M} UTC."
+            since = finding.new_ca_since
+            yield known_trouble(
+                f"other CA of {name}", "other CA", whose, name, why=detail, since=since, page="operations"
+            )
+
+
+def _storage_without(around: Surroundings) -> str:
+    """Return what embedded storage says of the nodes that are down, if it misses no other: that is one problem."""
+    down = [one["address"] for one in around.cluster.members() if one.get("state") == "Unhealthy" and "address" in one]
+    said = around.dependencies.all().get(CLUSTER) or ""
+    return said if is_about(said, [parse_seed(one).host for one in down]) else ""
+
+
+def _members(around: Surroundings) -> Iterator[Trouble]:
+    members = around.cluster.members()
+    _, _, storage = _storage_without(around).partition(": ")
+    for member in members:
+        if member.get("trouble") and member["name"] != around.cluster.name:
+            key, name = f"storage of {member['name']}", f"Node {member['name']}"
+            yield known_trouble(key, "wrong storage", name, why=member["trouble"], tone=Tone.BAD, page="cluster")
+        if member.get("state") == "Unhealthy":
+            key, detail = f"node {member['name']}", storage and f"Embedded storage reports: {storage}"
+            yield known_trouble(key, "node", member["name"], why=detail, since=member.get("heartbeat"), page="cluster")
+    there = {member["name"] for member in members}
+    if gone := [name for name in around.cluster.statistics().get("voters", ()) if name not in there]:
+        yield known_trouble("voters", "node", listed(gone), page="cluster")
+
+
+def _leads_elsewhere(around: Surroundings) -> bool:
+    """Return whether there is a leader that this node can't reach. Others can, so orders and renewals go on."""
+    return around.cluster.statistics().get("leader_elsewhere") is not None
+
+
+def _dependencies(around: Surroundings) -> Iterator[Trouble]:
+    if _leads_elsewhere(around):
+        detail = f"{_sentence(around.cluster.why_not())} Write requests to this node fail."
+        yield known_trouble("leader elsewhere", "forwarding", why=detail, page="cluster")
+    for part, wrong in around.dependencies.all().items():
+        if wrong and wrong != _storage_without(around):
+            yield known_trouble(part, part, part.partition(" ")[2], why=wrong)
+
+
+def _workers(around: Surroundings) -> Iterator[Trouble]:
+    now, led = around.clock.now(), around.cluster.leader() is not None
+    for one in around.worker_runs.all():
+        if one.error or (one.late(now) and (led or not one.leader_only)):
+            why, since = (one.error, one.succeeded) if one.error else ("Its next run is overdue", one.ended)
+            yield known_trouble(
+                f"worker {one.worker}", "worker", one.title, one.node, why=why, since=since, page="cluster"
+            )
+
+
+def _backup(around: Surroundings) -> Iterator[Trouble]:
+    note = around.backup.note
+    if note is not None and note.late(around.clock.now()):
+        why = "The scheduled backup is overdue" if note.last else "No backup has succeeded yet"
+        yield known_trouble("backup", "backup", why=why, since=note.last)
+
+
+def _windows(around: Surroundings) -> Iterator[Trouble]:
+    for name, moved in around.moved_windows.items():
+        if moved.tells(around.clock.now().timestamp()):
+            yield known_trouble(
+                f"windows of {name}",
+                "windows",
+                name,
+                why=f"Certificates affected so far: {moved.number:,}",
+                since=datetime.fromtimestamp(moved.many_since, UTC),
+                page=address("operation-new", kind="replace", ari="on", issuers=name),
+                action="Replace now",
+                urgent=True,
+            )
+
+
+def _configuration(around: Surroundings) -> Iterator[Trouble]:
+    if around.settings.refused:
+        yield known_trouble("config.yml", "config.yml", why=around.settings.refused)
+    if around.settings.postponed:
+        yield known_trouble("restart", "restart", why=around.settings.postponed)
+    if trouble := around.settings.config.locked_out:
+        yield known_trouble("locked out", "locked out", why=f"{trouble.where} {trouble.message}", tone=Tone.BAD)
+
+
+def _plain_http(around: Surroundings) -> Iterator[Trouble]:
+    if around.plain.exposed:
+        yield known_trouble("plain http", "plain http")
+
+
+def _callers(around: Surroundings) -> Iterator[Trouble]:
+    if (found := around.plain.callers()) or around.plain.is_left_over:
+        rare = "No client has used plain HTTP for a day. Also check jobs that run only weekly or monthly"
+        why = f"These clients use plain HTTP: {listed(found)}" if found else rare
+        yield known_trouble(PLAIN, "plain callers", why=why)
+
+
+def _logs(around: Surroundings) -> Iterator[Trouble]:
+    """Yield what only logs tell, once for all nodes that say the same. What may have passed already has an end."""
+    found, now = defaultdict[str, dict[str, Warned]](dict), around.clock.now()
+    for node, warned in sorted(around.node_watch.warned().items()):
+        for one in warned:
+            if now < one.until:
+                found[one.text][node] = one
+    for text, said in found.items():
+        last = max(said.values(), key=attrgetter("last"))
+        more: dict[str, Any] = {"since": last.first, "until": None if last.goes_on else last.until, "page": "cluster"}
+        row = last.row if last.row in runbook() else "log"  # a later release may know more
+        yield known_trouble(f"log {text}", row, listed(said), text, why=last.about, **more)
+
+
+def _budgets(budgets: Mapping[str, IssuerBudget]) -> Iterator[Trouble]:
+    """Yield exhausted rate limits that block all orders at a CA, or all for a domain: one problem per CA."""
+    for name, budget in budgets.items():
+        if full := list(_full(budget)):
+            detail = " ".join(detail for detail, _until in full)
+            until = max((until for _detail, until in full if until is not None), default=None)
+            yield known_trouble(f"limits of {name}", "rate_limit", name, why=detail, until=until, page="issuers")
+
+
+def _full(budget: IssuerBudget) -> Iterator[tuple[str, datetime | None]]:
+    for pause in budget.pauses:
+        if not pause.about:
+            yield "The CA has asked this server to pause its orders.", pause.until
+    for kind in (LimitKind.ORDERS, LimitKind.DOMAIN):
+        empty = [level for level in budget.levels if level.kind is kind and not level.left]
+        limit = budget.limits.of(kind)
+        if empty and limit is not None:
+            bucket = ACCOUNT if kind is LimitKind.ORDERS else Bucket(kind, listed(level.about for level in empty))
+            free = min((level.next_free for level in empty if level.next_free), default=None)
+            yield f"Limit reached: {bucket.in_words(limit)}.", free
+
+
+def leaderless(around: Surroundings) -> Trouble | None:
+    """Return the problem that nobody leads, with what all nodes call it; None if somebody does."""
+    found = next((one for one in _leader(around) if one.key == LEADER), None)
+    return found and replace(found, episode=str(around.cluster.statistics().get("leader_since") or ""))
+
+
+def own_troubles(around: Surroundings) -> Sequence[Trouble]:
+    """Return what only this node can know about itself."""
+    return [*_dependencies(around), *_configuration(around), *_plain_http(around)]
+
+
+def known_trouble(
+    key: str,
+    runbook_key: str,
+    *names: str,
+    why: object = "",
+    tone: Tone = Tone.WARN,
+    for_owner: bool = False,
+    **more: Any,
+) -> Trouble:
+    """Return an alert with the title and advice of a runbook entry. `names` go into the title, `why` before the advice.
+
+    With `for_owner`, the advice is the one for users who don't administer the server, if the entry has such advice.
+    """
+    entry = entry_of(runbook_key)
+    advice = entry.user_advice if for_owner and entry.user_advice else entry.standing
+    detail = f"{_sentence(why)} {advice}".strip()
+    return Trouble(key=key, tone=tone, title=entry.about(*names), detail=detail, runbook_key=runbook_key, **more)
+
+
+def _sentence(text: object) -> str:
+    words = str(text).strip()
+    if not words:
+        return ""
+    first = words.partition(" ")[0]
+    words = words[0].upper() + words[1:] if first.isalpha() else words
+    return words if words.endswith((".", "!", "?")) else f"{words}."

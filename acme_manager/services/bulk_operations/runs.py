@@ -1,0 +1,416 @@
+"""The leader's part of operations on many certificates: run them, watch their progress, and record when they are done.
+
+Certificates are reissued by the renewal scheduler (services/renewal/renewals.py), which checks for each one what
+operations require. So the queues, limits and back-off of all renewals apply, and the first to expire goes first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager
+from datetime import datetime, timedelta
+from functools import partial
+
+import attrs
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+from prometheus_client import CollectorRegistry, Gauge
+
+from acme_manager.config.model import VAULT_PKI
+from acme_manager.domain.bulk_operation import Operation, OperationKind, OperationState
+from acme_manager.domain.causes import after_failure, classify, without_failures
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.clock_skew import waits
+from acme_manager.domain.times import milliseconds
+from acme_manager.errors import (
+    LEADERS_LOG,
+    AcmeManagerError,
+    CertificateNotFound,
+    NotLeader,
+    OperationInProgress,
+    OutcomeUnknown,
+    StorageDenied,
+    Unavailable,
+)
+from acme_manager.issuance.metrics import IssuanceMetrics
+from acme_manager.observability.metrics import PREFIX
+from acme_manager.services.activity.host_reports import HOSTS, Reports
+from acme_manager.services.audit.log import Audit
+from acme_manager.services.bulk_operations.actions import Operations
+from acme_manager.services.bulk_operations.drills import Drills
+from acme_manager.services.bulk_operations.preview import Previewing
+from acme_manager.services.bulk_operations.progress import OperationProgress, Survey
+from acme_manager.services.certificates.wiring import CertificateServices
+from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.orders.open_orders import OpenOrders
+from acme_manager.services.renewal.renewals import Renewals
+from acme_manager.services.runtime.background_tasks import within
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.queues import AtEachCa
+from acme_manager.util.concurrency import Bell, Gently, background
+
+_log = structlog.get_logger(__name__)
+
+_SHOWN = ("done", "left", "failed", "host", "removed", "unrevoked")
+_SHARE = 20  # surveys take at most 1/_SHARE of the time
+_LOOK_EVERY = 60.0  # seconds, if nothing changes
+_PAUSE = 2.0  # seconds from a change to the next check
+_TELL_EVERY, _REMIND_EVERY = timedelta(minutes=1), timedelta(hours=1)
+_REVOKE_AGAIN = timedelta(minutes=10)
+_PRIVATE_CA_CONCURRENCY = 256  # concurrent revocations share one rebuild of the CRL
+_AT_ONCE = 20  # old certificates whose revocation is retried in one run
+
+
+class _Watched(msgspec.Struct, eq=False):
+    """What this leader knows about an operation beyond its record."""
+
+    early: set[str]  # keys that were busy when it first saw the operation: that work may have started earlier
+    told_at: datetime
+    told: Mapping[str, int] = {}
+    asked: bool = False  # whether CAs have been asked for renewal windows
+    begun: set[str] = set()  # keys whose failures are those of the operation
+
+
+@attrs.define(eq=False, kw_only=True)
+class OperationRuns:
+    """The operations in progress. They run on the leader only, alongside the renewals, until its term ends."""
+
+    _base: Base
+    _lifecycle: CertificateServices
+    _operations: Operations
+    _open_orders: OpenOrders
+    _renewals: Renewals
+    _revoking: Revoking
+    _reports: Reports
+    _items: Gauge
+    bell: Bell = attrs.field(factory=Bell, init=False)
+    _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
+    _watched: dict[str, _Watched] = attrs.field(factory=dict, init=False)
+    _dirty: bool = attrs.field(default=True, init=False)  # something has changed since the last check
+    _rest_until: float = attrs.field(default=0.0, init=False)
+    _looked_at: float = attrs.field(default=0.0, init=False)
+    _revoke_again: dict[str, datetime] = attrs.field(factory=dict, init=False)
+    _rings_soon: bool = attrs.field(default=False, init=False)
+
+    @staticmethod
+    def gauge(registry: CollectorRegistry) -> Gauge:
+        """Register the gauge for the progress of unfinished operations."""
+        return Gauge(
+            f"{PREFIX}_operation_items",
+            "Certificates of an unfinished bulk operation, by state: done; left (still pending); failed (pending "
+            "after an error); host (pending until a host's agent acts); removed (deleted before being processed); "
+            "unrevoked (replaced, old certificate not yet revoked). 'left' includes 'failed' and 'host'",
+            ["operation", "state"],
+            registry=registry,
+        )
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[None]:
+        """Run operations while the block runs, which is one term of this node as the leader."""
+        self._watched.clear()
+        self._revoke_again.clear()
+        self._rings_soon = False
+        self._revoking.begin()
+        self._changed()
+        with (
+            self._base.state.operations.watched_by(self._changed),
+            self._base.state.certificates.watched_by(self._mark_dirty),
+            self._base.state.renewals.watched_by(self._mark_dirty),
+            self._reports.watched_by(self._mark_dirty),
+        ):
+            async with background() as nursery:
+                self._nursery = nursery
+                try:
+                    yield
+                finally:
+                    self._nursery = None
+                    self._items.clear()
+
+    async def run_once(self) -> None:
+        """Check every unfinished operation, if something has changed or the last check was `_LOOK_EVERY` ago."""
+        assert self._nursery is not None, "open() owns what is under way"
+        if not (self._renewals.running and self._base.duties.runs.has_ended(HOSTS)):
+            self._ring_soon()  # renewals are still starting, or nobody knows yet which hosts are behind
+            return
+        await self._operations.settle()
+        self._revoke_old_ones()
+        began = trio.current_time()
+        if began < self._rest_until:
+            self._ring_soon()
+            return
+        if not (self._dirty or began >= self._looked_at + _LOOK_EVERY):
+            return
+        self._dirty, self._looked_at = False, began
+        for gone in self._watched.keys() - {one.id for one in self._base.state.open_operations}:
+            self._forget(gone)
+        for operation in self._base.state.open_operations:
+            await self._look(operation)
+        self._revoking.start(self._nursery, self.bell.ring)
+        self._rest_until = began + _SHARE * (trio.current_time() - began)
+
+    def _changed(self, _id: str = "") -> None:
+        self._dirty, self._rest_until = True, 0.0
+        self.bell.ring()
+
+    def _mark_dirty(self, _key: str) -> None:
+        self._dirty = True
+        if self._base.state.open_operations:
+            self._ring_soon()
+
+    def _ring_soon(self) -> None:
+        """Have the next round after a pause: many certificates may change meanwhile."""
+        if self._nursery is not None and not self._rings_soon:
+            self._rings_soon = True
+            self._nursery.start_soon(self._ring_later)
+
+    async def _ring_later(self) -> None:
+        await trio.sleep(_PAUSE)
+        self._rings_soon = False
+        self.bell.ring()
+
+    async def _look(self, operation: Operation) -> None:
+        gone = operation.to and operation.to not in self._base.context.settings.issuers
+        if gone and operation.state is OperationState.RUNNING:  # otherwise nothing would be renewed until it is back
+            operation = await self._operations.change(operation.id, OperationState.PAUSED)
+            _log.error(
+                "bulk operation paused: its target issuer is not configured; add the issuer to config.yml, then resume",
+                id=operation.id,
+                issuer=operation.to,
+            )
+        watched = self._watched.get(operation.id)
+        if watched is None:
+            watched = self._watched[operation.id] = _Watched(set(self._base.jobs.running()), self._base.clock.now())
+        survey = await self._operations.surveys.of(operation)
+        if operation.state is OperationState.RUNNING:
+            await self._go_on(operation, watched, survey)
+            await survey.look()
+        found = survey.progress(self._renewals.asks)
+        unrevoked = self._open_orders.waiting_to_revoke if operation.revokes else 0
+        self._show(operation, watched, found, unrevoked)
+        watched.early.intersection_update(self._base.jobs.running())
+        nothing_left = not (found.left or found.unasked or found.unserved or watched.early or unrevoked)
+        if operation.share:
+            nothing_left |= self._operations.drills.look(operation)
+        if nothing_left and operation.state is OperationState.RUNNING:
+            try:
+                await self._operations.finish(operation.id)
+            except AcmeManagerError as error:
+                _log.warning(
+                    "can't mark a bulk operation as done, will retry. No action is needed unless this recurs",
+                    id=operation.id,
+                    error=error,
+                )
+
+    async def _go_on(self, operation: Operation, watched: _Watched, survey: Survey) -> None:
+        """Start with what is left at once, even if it failed before the operation and its next attempt is far away.
+
+        A new leader can't tell these failures from later ones, so it tries all of them at once.
+        """
+        if operation.selector.ari and not watched.asked:
+            watched.asked = True
+            self._renewals.ask(self._certificates_of(survey.candidates))
+        new = survey.left - watched.begun
+        watched.begun |= new
+        async for certificate in Gently(self._certificates_of(new)):
+            known = self._base.state.renewal(certificate)
+            if known.retry_at is not None:
+                self._base.state.publish_renewal(certificate.id.key, without_failures(known))
+        async for certificate in Gently(self._certificates_of(survey.to_revoke)):
+            self._revoking.add(certificate)
+
+    def _certificates_of(self, keys: Collection[str]) -> Iterator[Certificate]:
+        return filter(None, map(self._base.state.certificates.get, tuple(keys)))
+
+    def _show(self, operation: Operation, watched: _Watched, found: OperationProgress, unrevoked: int) -> None:
+        numbers = (found.done, found.left, found.failed, found.waiting_for_host, found.removed, unrevoked)
+        counts = dict(zip(_SHOWN, numbers, strict=True))
+        for state, number in counts.items():
+            self._items.labels(operation.id, state).set(number)
+        now = self._base.clock.now()
+        if abs(now - watched.told_at) >= (_REMIND_EVERY if watched.told == counts else _TELL_EVERY):
+            watched.told_at, watched.told = now, counts
+            _log.info(
+                "operation in progress" if operation.state is OperationState.RUNNING else "operation is paused",
+                id=operation.id,
+                kind=operation.kind.value,
+                total=found.total,
+                **counts,
+                estimated_end=found.ends_at(operation, now) or "",
+            )
+
+    def _forget(self, id: str) -> None:
+        del self._watched[id]
+        for state in _SHOWN:
+            self._items.remove(id, state)
+
+    def _revoke_old_ones(self) -> None:
+        """Retry the revocation of certificates that should have been revoked when their successor was stored."""
+        now, left = self._base.clock.now(), _AT_ONCE
+        for key in tuple(self._open_orders.to_revoke):
+            again_at = self._revoke_again.setdefault(key, now + _REVOKE_AGAIN)
+            due = not waits(again_at.timestamp(), now.timestamp(), _REVOKE_AGAIN.total_seconds())
+            if due and left and not self._base.jobs.busy(key):
+                left -= 1
+                self._revoke_again[key] = now + _REVOKE_AGAIN
+                self._lifecycle.certificates.resume(self._open_orders.records[key])
+        if not left:
+            self._ring_soon()
+        for key in self._revoke_again.keys() - self._open_orders.to_revoke:
+            del self._revoke_again[key]
+
+
+_REST = 60.0  # seconds until earlier certificates of one are looked for again
+
+
+@attrs.define(eq=False, kw_only=True)
+class Revoking:
+    """Certificates waiting to be revoked and deleted, by CA. Whether they still should be is checked right before."""
+
+    _base: Base
+    _lifecycle: CertificateServices
+    _audit: Audit
+    _queue: AtEachCa = attrs.field(init=False)
+    _rest: dict[str, float] = attrs.field(factory=dict, init=False)  # until when not to look for what is not current
+
+    @_queue.default
+    def _room(self) -> AtEachCa:
+        return AtEachCa(self._max_concurrency)
+
+    def _max_concurrency(self, issuer: str) -> int:
+        config = self._base.context.settings.issuers.get(issuer)
+        if config is None:
+            return 1
+        if config.type == VAULT_PKI and not config.max_orders:
+            return _PRIVATE_CA_CONCURRENCY
+        return self._lifecycle.certificates.at_once(issuer)
+
+    def begin(self) -> None:
+        """Start with empty queues, as this node has become the leader."""
+        self._queue.clear()
+        self._rest.clear()
+
+    def add(self, certificate: Certificate) -> None:
+        """Queue a certificate, unless it failed before and its next attempt is not due yet."""
+        key, again_at = certificate.id.key, self._base.state.renewal(certificate).retry_at
+        rests = self._rest.get(key, 0.0) > trio.current_time()
+        if not rests and (again_at is None or again_at <= self._base.clock.now()):
+            self._queue.add(certificate.actual_issuer, key)
+
+    def start(self, nursery: trio.Nursery, finished: Callable[[], None]) -> None:
+        """Start what is waiting, as many as each CA works on at once; `finished` is called when none is left."""
+        self._queue.start(nursery, partial(self._work, finished))
+
+    async def _work(self, finished: Callable[[], None], key: str) -> None:
+        certificate = self._base.state.certificates.get(key)
+        try:
+            operation = None if certificate is None else self._operation(certificate)
+            if certificate is not None and operation is not None:
+                await self._lifecycle.removal.delete(certificate.id, revoke=True, reason=operation.reason)
+                self._note(key, [certificate.serial], operation)
+            elif certificate is not None:
+                await self._revoke_others(certificate)
+        except (OperationInProgress, NotLeader, OutcomeUnknown, CertificateNotFound):
+            pass  # other work is in progress: the next survey sees the result
+        except AcmeManagerError as error:
+            self._failed(key, error)
+        except Exception as error:  # noqa: BLE001 a bug, which jobs.py has logged; it must not stop the others
+            self._failed(key, AcmeManagerError(f"unexpected {type(error).__name__}; {LEADERS_LOG}"))
+        if len(self._queue) == 1:  # this one
+            finished()
+
+    async def _revoke_others(self, certificate: Certificate) -> None:
+        """Revoke what operations name beside the current certificate. Its own renewal has nothing to do with it."""
+        key, now = certificate.id.key, milliseconds(self._base.clock.now())
+        for one in self._base.state.open_operations:
+            if one.state is OperationState.RUNNING and (serials := one.ends(certificate, now)):
+                self._rest[key] = trio.current_time() + _REST
+                try:
+                    revoked = await self._lifecycle.removal.revoke_others(certificate.id, serials, one.reason)
+                except (Unavailable, StorageDenied) as error:
+                    _log.warning(
+                        "can't revoke the older certificates that this certificate replaced; the revocation will be "
+                        "retried. If this persists, fix the cause shown in the error field",
+                        key=key,
+                        serials=serials,
+                        error=error,
+                    )
+                    return
+                if revoked:
+                    self._note(key, serials, one)
+
+    def _note(self, key: str, serials: Iterable[str], operation: Operation) -> None:
+        """Have the audit log say who has revoked a certificate: its owner does not see what an operation selects."""
+        how = f"bulk operation {operation.id} started by {operation.created_by}"
+        self._audit.note_own("certificate.revoke", key, detail=f"{how}: {' '.join(serials)}")
+
+    def _operation(self, certificate: Certificate) -> Operation | None:
+        known = self._base.state.renewal(certificate)
+        running = [one for one in self._base.state.open_operations if one.state is OperationState.RUNNING]
+        return next(
+            (one for one in running if one.kind is OperationKind.REVOKE and one.covers(certificate, known)), None
+        )
+
+    def _failed(self, key: str, error: AcmeManagerError) -> None:
+        """Record a failure, and when to retry, where failed renewals are recorded too."""
+        certificate, cause = self._base.state.certificates.get(key), classify(error)
+        if certificate is None:
+            return
+        cause = replace(cause, sentence=f"not revoked: {cause.sentence}")
+        state = after_failure(self._base.state.renewal(certificate), certificate, cause, self._base.clock.now())
+        _log.info(
+            "revocation failed, will retry. If this persists, fix the cause shown in the error field",
+            key=key,
+            cause=cause.name,
+            error=str(error),
+            next_try=state.retry_at,
+        )
+        try:
+            self._base.state.publish_renewal(key, state)
+        except AcmeManagerError as lost:  # this node is about to learn that it is no longer the leader
+            _log.warning(
+                "a revocation failed, and the other nodes could not be informed; the next leader will retry the "
+                "revocation. No action is needed",
+                key=key,
+                error=str(lost),
+            )
+
+
+_INTERVAL = 60.0  # seconds, if no operation changes, nor a certificate of one
+
+
+def make_operations(
+    base: Base,
+    lifecycle: CertificateServices,
+    open_orders: OpenOrders,
+    renewals: Renewals,
+    budgets: Budgets,
+    reports: Reports,
+    audit: Audit,
+) -> Operations:
+    """Make operations, and what carries them out."""
+    context, duties = base.context, base.duties
+    previewing = Previewing(
+        base=base,
+        authorization=lifecycle.authorization,
+        budgets=budgets,
+        seconds_per_order=IssuanceMetrics.on(context.registry).seconds_per_order,
+        is_listed=lambda one: any(installed.listed for _, installed in reports.of(one.id)),
+    )
+    drills = Drills(state=base.state, reports=reports, clock=context.clock)
+    operations = Operations(base=base, previewing=previewing, drills=drills, behind=reports.is_behind)
+    runs = OperationRuns(
+        base=base,
+        lifecycle=lifecycle,
+        operations=operations,
+        open_orders=open_orders,
+        renewals=renewals,
+        revoking=Revoking(base=base, lifecycle=lifecycle, audit=audit),
+        reports=reports,
+        items=OperationRuns.gauge(context.registry),
+    )
+    duties.follow(operations.surveys.following, lambda: reports.watched_by(operations.surveys.changed))
+    carry_out = duties.leading.worker(_INTERVAL, "operations", runs.run_once, runs.bell)
+    duties.leading.run(within(runs.open, carry_out))
+    return operations

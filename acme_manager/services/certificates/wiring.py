@@ -1,0 +1,84 @@
+"""Makes the parts of this package, and says what a node does with them by itself."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.services.access.authorization import Authorization
+from acme_manager.services.access.wiring import AccessServices
+from acme_manager.services.activity.attempts import IssuanceProgress
+from acme_manager.services.audit.log import Audit
+from acme_manager.services.certificates.actions import Certificates, ClientOrders
+from acme_manager.services.certificates.choices import RequestChoices
+from acme_manager.services.certificates.deletion import Removal
+from acme_manager.services.certificates.identity_scan import schedule_identity_scan
+from acme_manager.services.certificates.pasted_keys import PastedKeys
+from acme_manager.services.certificates.queued_requests import QueuedRequests
+from acme_manager.services.certificates.revocation import Revocations, Revoker, Unrevoked
+from acme_manager.services.certificates.shared_names import SharedNames
+from acme_manager.services.certificates.versions import RevokedSerials, Versions
+from acme_manager.services.limits.rate_limits import LimitServices
+from acme_manager.services.orders.issuing import Issuing
+from acme_manager.services.runtime.dependencies import Base
+
+_INTERVAL = 60.0  # seconds; a run with nothing to do reads one record or folder
+_SOON = 10.0  # seconds; a run with nothing to do costs nothing
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+class CertificateServices:
+    """Single certificates."""
+
+    authorization: Authorization
+    certificates: Certificates
+    removal: Removal
+    client_orders: ClientOrders
+    request_choices: RequestChoices
+    pasted_keys: PastedKeys
+    queued_requests: QueuedRequests
+    shared_names: SharedNames
+
+
+def make_revocations(base: Base, progress: IssuanceProgress) -> Revocations:
+    """Make what revokes, and goes on with what a CA has not revoked yet."""
+    revoked = RevokedSerials(base.ring, base.clock)
+    revoker = Revoker(base=base, progress=progress, revoked=revoked)
+    unrevoked = Unrevoked(base=base, revoke=revoker.revoke)
+    unrevoked.measure()
+    revocations = Revocations(revoker=revoker, versions=Versions(base=base, revoked=revoked), unrevoked=unrevoked)
+    base.duties.leading.every(_INTERVAL, "revocations", revocations.run_once)
+    return revocations
+
+
+def make_certificates(
+    base: Base, issuing: Issuing, limits: LimitServices, access: AccessServices, audit: Audit
+) -> CertificateServices:
+    """Make the actions on certificates, on top of the path of an order."""
+    context, leading = base.context, base.duties.leading
+    orders = issuing.open_orders
+    authorization = Authorization(base=base, approvals=access.approvals, open_order_keys=orders.records.keys)
+    certificates = Certificates(issuing, limits.rate_limits, authorization)
+    pasted_keys = PastedKeys(base=base, audit=audit, revocations=orders.revocations)
+    shared_names = SharedNames(base=base, audit=audit, renamed=issuing.store.renamed)
+    leading.every(_SOON, "shared names", shared_names.run_once)
+    leading.every(_INTERVAL, "pasted keys", pasted_keys.run_once, pasted_keys.bell)
+    leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, context.solvers.left_more)
+    schedule_identity_scan(base, orders.revocations)
+    removal = Removal(base=base, certificates=certificates, issuing=issuing)
+    leading.every(_INTERVAL, "deletions", removal.finish_deletions)
+    leading.every(_INTERVAL, "cut-off revocations", removal.finish_revocations)
+    queued_requests = QueuedRequests(base, access.approvals, certificates, access.sessions, audit)
+    base.duties.loaders.append(queued_requests.load)
+    leading.every(_INTERVAL, "approvals", queued_requests.run_once, access.approvals.changed)
+    return CertificateServices(
+        authorization=authorization,
+        certificates=certificates,
+        removal=removal,
+        client_orders=ClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
+        request_choices=RequestChoices(
+            base=base, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=context.solvers
+        ),
+        pasted_keys=pasted_keys,
+        queued_requests=queued_requests,
+        shared_names=shared_names,
+    )

@@ -1,0 +1,1 @@
+"""Health checks and monitors of this node, and its readiness probe."""

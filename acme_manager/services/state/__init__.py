@@ -1,0 +1,1 @@
+"""The replicated state of the cluster: in-memory tables, shared records and the index snapshot."""

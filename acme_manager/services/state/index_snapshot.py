@@ -1,0 +1,458 @@
+"""A picture of all certificates in the shared map, kept in storage: a first node need not read every secret.
+
+It consists of layers, the newest last: each has what had changed since the one before it, the first has everything.
+`head` names them. What has changed since then has been noted, and is read from its secrets.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import secrets
+import zlib
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import attrs
+import msgspec
+import structlog
+import trio
+
+from acme_manager.domain import formats
+from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.errors import AcmeManagerError, StaleVersion, StorageDenied
+from acme_manager.ports import Storage
+from acme_manager.ring.identity import identity_from_json
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.storage import keys
+from acme_manager.util.concurrency import Bell, aside, together
+
+_log = structlog.get_logger(__name__)
+
+_NOTED = 300  # paths in a record of notes, which is written anew for each further one
+_GATHER = 0.1  # seconds in which orders that begin share a write; no CA is that quick
+_AT_ONCE = 4
+
+
+def new_name(term: int) -> str:
+    """Return a name that no other record has, for one of that term."""
+    return f"{term}-{secrets.token_hex(8)}"
+
+
+def removable(records: Iterable[str], term: int) -> list[str]:
+    """Return those below the names that belong to that term, or to an earlier one."""
+    terms = {record: re.search(r"/(\d+)-[0-9a-f]{16}(/\d+)?$", record) for record in records}
+    return [record for record, found in terms.items() if found is None or int(found[1]) <= term]
+
+
+class ChangeNotes:
+    """This leader's notes of which certificates' secrets change. They are kept while there is a picture: `on`.
+
+    A secret's path is noted before the secret changes, and stays noted until a newer picture has the change. A record
+    of notes belongs to one term, and a leader removes none of a later one: what it writes last may arrive late.
+    """
+
+    def __init__(self, storage: Storage, prefix: str) -> None:
+        self._storage, self._folder = storage, keys.PICTURE_CHANGES.at(prefix)
+        self._certificates, self._ours = f"{keys.clean_prefix(prefix)}/", f"{keys.ours_prefix(prefix)}/"
+        self._orders = f"{keys.ORDER.at(prefix)}/"
+        self.on, self.term = False, 0
+        self._changing = Counter[str]()  # by path: how many tasks are at it, or have left unknown what they did
+        self._noted, self._due = set[str](), set[str]()
+        self._turn, self._expected = trio.Lock(), Bell()
+        self._record, self._version, self._paths = "", 0, list[str]()  # the last record, and what it has
+        self._begin_record()
+
+    async def begin(self, *, on: bool) -> None:
+        """Begin anew: with a term, or when storage may lack what has been noted."""
+        async with self._turn:
+            self.on = on
+            self._noted, self._due = set(), set()
+            self._begin_record()
+
+    def expect(self, path: str) -> None:
+        """Note a secret soon: its certificate is being ordered."""
+        if self.on and path not in self._noted:
+            self._due.add(path)
+            self._expected.ring()
+
+    async def run(self) -> None:
+        """Note what is expected. Never returns."""
+        while True:
+            await self._expected.wait()
+            await trio.sleep(_GATHER)
+            with suppress(AcmeManagerError):  # whoever changes the secret tries again
+                async with self._turn:
+                    await self._write()
+
+    @asynccontextmanager
+    async def changing(self, path: str) -> AsyncIterator[None]:
+        """Note a certificate's secret, which the block then changes. Whoever does that then tells the shared map."""
+        if path.startswith(self._orders):
+            self.expect(self._certificates + path.removeprefix(self._orders))
+        if path.startswith(self._ours) or not path.startswith(self._certificates):
+            yield
+            return
+        while self.on and path not in self._noted:
+            self._due.add(path)
+            async with self._turn:  # callers that come meanwhile share the next write
+                await self._write()
+        self._changing[path] += 1
+        try:
+            yield
+        except (StaleVersion, StorageDenied):
+            self._changing[path] -= 1
+            raise
+        self._changing[path] -= 1
+
+    @property
+    def count(self) -> int:
+        """How many secrets are noted."""
+        return len(self._noted)
+
+    def changed(self, path: str) -> bool:
+        """Return whether this leader has changed a secret since it began, or since the last picture."""
+        return path in self._noted or self._changing.get(path, 0) > 0
+
+    async def read(self) -> Sequence[Collection[str]]:
+        """Return the paths in each record of notes in storage. Raises ValueError if one can't be read."""
+        return await together(self._paths_in, await self._storage.list(self._folder), at_once=_AT_ONCE)
+
+    async def _paths_in(self, record: str) -> Collection[str]:
+        found = (await self._storage.get(record)).value or {}
+        if not isinstance(text := found.get("secrets"), str):
+            raise ValueError(f"the change list in {record} can't be read")
+        return text.split("\n")
+
+    async def cut(self) -> Sequence[str]:
+        """Begin a new record; return the others, which nobody needs once a picture has what the map has from now on.
+
+        What is being changed right now is noted again.
+        """
+        async with self._turn:
+            self._begin_record()
+            self._noted, self._due = set(), {path for path, tasks in self._changing.items() if tasks > 0}
+            earlier = await self._storage.list(self._folder)
+            await self._write()
+            return removable(earlier, self.term)
+
+    async def _write(self) -> None:
+        due, self._due = self._due - self._noted, set()
+        if not due:
+            return
+        paths = [*self._paths, *sorted(due)]
+        record = {"owner": RECORD_OWNER, "secrets": "\n".join(paths)}
+        try:
+            self._version = await self._storage.put(self._record, record, expected=self._version)
+        except StaleVersion:  # the previous write had succeeded after all
+            self._begin_record()
+            return
+        except StorageDenied as error:
+            _log.error(
+                "storage denied updating the index snapshot (a cache of the certificate list), so a node may show "
+                "outdated certificates just after it starts. In the Vault policy, allow 'create' and 'update' on "
+                "the snapshot's path",
+                error=error,
+            )
+        self._paths = paths
+        self._noted |= due
+        if len(paths) >= _NOTED:
+            self._begin_record()
+
+    def _begin_record(self) -> None:
+        self._record, self._version, self._paths = f"{self._folder}/{new_name(self.term)}", 0, []
+
+
+GONE, LEFT_OUT = b"", b"-"
+"""In the place of an entry that no longer exists, and of one that is not in the picture."""
+_LAYOUT = 1
+_MUCH = 64 * 1024  # letters of a part: unpacking more takes a millisecond, and a thread
+
+_decoder = msgspec.msgpack.Decoder(dict[str, bytes])
+
+
+class Layer(msgspec.Struct, frozen=True, kw_only=True):
+    """So many entries of the shared map, by the certificate's key."""
+
+    id: str
+    parts: int
+    entries: int
+
+
+class PictureHead(msgspec.Struct, frozen=True, kw_only=True):
+    """The record that makes layers a picture of the certificates in the storage with that identity."""
+
+    owner: str = RECORD_OWNER
+    layout: int = _LAYOUT
+    storage: str
+    layers: tuple[Layer, ...]
+
+
+@attrs.frozen(kw_only=True)
+class StorageContent:
+    """What storage has: certificates as in the shared map, by key, and the paths of secrets that must be read.
+
+    From a picture, also its layers, the keys in all but the first of them, and the keys that were noted since.
+    """
+
+    entries: Mapping[str, bytes] = attrs.field(factory=dict)
+    unread: Collection[str]
+    layers: Sequence[Layer] = ()
+    keys_in: Mapping[str, Collection[str]] = attrs.field(factory=dict)  # by the layer's ID
+    noted: Collection[str] = ()
+
+
+_PART, _LONG = 256 * 1024, 64 * 1024  # bytes of a part and of an entry in it: even if nothing is compressed, it fits
+_NONE = {"owner": RECORD_OWNER, "layers": []}  # the head without a picture
+_FACTOR = 4  # how much more than the newer ones a layer has at least
+_FEW, _MANY = 200, 1000  # changes: a few are read in no time; many are written even if orders are under way
+_SHORT = 50  # entries: packing them takes a millisecond, and no thread
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class Picture:
+    """The picture in storage: any node reads it, and the leader writes it. Everything raises as Storage does.
+
+    A layer grows out of those that have less than four times as much, so there are few, and a few changes cost little.
+    The head is written after the layers that it names, with check-and-set, and what it no longer names is removed after
+    that: a leader that ends between any two steps leaves a picture that is whole.
+    """
+
+    base: Base
+    notes: ChangeNotes
+    _layers: Sequence[Layer] = attrs.field(default=(), init=False)
+    _keys_in: dict[str, Collection[str]] = attrs.field(factory=dict, init=False)  # keys in all but the first, by ID
+    _denied: bool = attrs.field(default=False, init=False)  # whether a policy keeps this leader from making one
+    _version: int = attrs.field(default=0, init=False)  # of the head
+    _changed: set[str] = attrs.field(factory=set, init=False)  # keys whose entries may differ from the picture
+    _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)  # who writes the head
+
+    async def everything(self) -> StorageContent:
+        """Return the paths of all secrets, without using the picture."""
+        prefix = self.base.prefix
+        return StorageContent(unread=await self.base.storage.list(prefix, skip=keys.ours_prefix(prefix)))
+
+    async def read(self) -> StorageContent | None:
+        """Return the picture, and what has to be read besides; None if there is none that can be trusted."""
+        while True:
+            try:
+                head = await self.base.storage.get_current(self.head_path)  # from here on, nothing older is read
+            except StorageDenied:
+                return None  # a policy that names each record
+            if head.value is None or not head.value.get("layers"):
+                return None
+            found, trouble = None, ""
+            try:
+                found = await self._read(head.value)
+            except ValueError as error:
+                trouble = str(error)
+            if (await self.base.storage.get(self.head_path)).version == head.version:
+                break
+            # A leader has just replaced it, and removed what it no longer needs.
+        if trouble:
+            _log.warning(
+                "index snapshot not used (a cache of the certificate list). Every certificate is read from storage "
+                "instead, so this start takes longer. No action is needed unless this recurs",
+                reason=trouble,
+            )
+        return found
+
+    async def _read(self, record: Mapping[str, Any]) -> StorageContent:
+        """Return the picture with that head. Raises ValueError with the reason if it can't be trusted."""
+        if record.get("layout") != _LAYOUT:
+            raise ValueError("the snapshot was written by another release")
+        head = msgspec.convert(record, PictureHead)
+        if head.storage != await self.identity():
+            raise ValueError(
+                "the snapshot belongs to different storage, or an older release may have been the leader since it "
+                "was written"
+            )
+        noted = {path.removeprefix(self.path_of("")) for paths in await self.notes.read() for path in paths}
+        texts, keys_in = dict[str, bytes](), dict[str, Collection[str]]()
+        for layer in head.layers:
+            parts = await together(partial(self._part, layer.id), range(layer.parts), at_once=_AT_ONCE)
+            for part in parts:
+                texts.update(part)
+            if layer is not head.layers[0]:
+                keys_in[layer.id] = [key for part in parts for key in part]
+        unread = noted | {key for key, text in texts.items() if text == LEFT_OUT}
+        for key in [*unread, *(key for key, text in texts.items() if text == GONE)]:
+            texts.pop(key, None)
+        paths = [self.path_of(key) for key in unread]
+        return StorageContent(entries=texts, unread=paths, layers=head.layers, keys_in=keys_in, noted=noted)
+
+    async def identity(self) -> str:
+        """Return the identity of storage; empty if older releases can still lead the cluster."""
+        record = (await self.base.storage.get(keys.IDENTITY.at(self.base.prefix))).value
+        identity = None if record is None else identity_from_json(record)
+        return identity.id if identity is not None and identity.format >= formats.PICTURE else ""
+
+    async def _part(self, layer: str, number: int) -> Mapping[str, bytes]:
+        record = (await self.base.storage.get(self.part_path(layer, number))).value
+        if record is None:
+            raise ValueError(f"part {number} of layer {layer} is missing")
+        text = str(record.get("entries"))
+        return await aside(len(text) > _MUCH, _unpack, text)
+
+    def path_of(self, key: str) -> str:
+        """Return the path of the certificate with that key."""
+        return f"{keys.clean_prefix(self.base.prefix)}/{key}"
+
+    @property
+    def head_path(self) -> str:
+        """The path of the head."""
+        return keys.PICTURE_HEAD.at(self.base.prefix)
+
+    def part_path(self, layer: str, number: int) -> str:
+        """Return the path of a part of a layer."""
+        return keys.PICTURE_PART.at(self.base.prefix, layer, str(number))
+
+    @contextmanager
+    def following(self, term: int) -> Iterator[None]:
+        """Take note of what changes in the shared map while the block runs, which is that term of this node."""
+        self._changed, self.notes.term = set(), term
+        with self.base.state.certificates.watched_by(self._note):
+            yield
+
+    def _note(self, key: str) -> None:
+        self._changed.add(key)
+
+    def has(self, keys: Iterable[str]) -> None:
+        """Take note that the entries of these certificates are those in the picture."""
+        self._changed.difference_update(keys)
+
+    async def begin(self) -> None:
+        """Begin a term, before any secret changes: from here on, no earlier leader can replace the picture.
+
+        While older releases may lead, one from before they did is given up: they have noted no changes.
+        """
+        await self.notes.begin(on=False)
+        self._denied, possible = False, self.base.ring.format() >= formats.PICTURE
+        try:
+            head = await self.base.storage.get_current(self.head_path)
+            if head.version or (possible and self.notes.term > 1):
+                await self._claim((possible and head.value) or _NONE, head.version)
+        except StorageDenied as error:
+            _log.warning(
+                "storage denied access to the index snapshot (a cache of the certificate list), so every start reads "
+                "all certificates and takes longer; check the Vault policy",
+                error=str(error),
+            )
+            self._denied = True
+
+    async def discard(self) -> None:
+        """Give up the picture: it can't be read, or storage has gone back to a time that it may not be of.
+
+        Storage can have one of which this leader does not know: from then.
+        """
+        if self._denied:
+            return
+        async with self._one_at_a_time:
+            head = await self.base.storage.get_current(self.head_path)
+            if self.notes.on or (head.value or {}).get("layers"):
+                await self._claim(_NONE, head.version)
+
+    async def _claim(self, record: Mapping[str, Any], version: int) -> None:
+        self._version = await self.base.storage.put(self.head_path, record, expected=version)
+        self._layers = ()
+        await self.notes.begin(on=bool(record.get("layers")))
+
+    async def resume(self) -> StorageContent | None:
+        """Read the picture as `read` does, and go on from it."""
+        found = await self.read()
+        if found is not None:
+            self._layers, self._keys_in = found.layers, dict(found.keys_in)
+            self._changed.update(found.noted)
+        return found
+
+    async def update(self) -> Mapping[str, int]:
+        """Bring it up to date, if that is worth it. Return figures for people."""
+        changes = max(len(self._changed), self.notes.count) if self._layers else len(self.base.state.certificates)
+        busy = any(not self.base.jobs.delayed(key) for key in self.base.jobs.running())
+        possible = not self._denied and self.base.ring.format() >= formats.PICTURE
+        if possible and changes >= (_MANY if busy else _FEW) and (identity := await self.identity()):
+            async with self._one_at_a_time:
+                await self._write(identity)
+        elif self.notes.on:
+            for key in self._changed:  # also without a write, such as what somebody has removed by hand
+                self.notes.expect(self.path_of(key))
+        return {
+            "certificates": self._layers[0].entries if self._layers else 0,
+            "changes since the snapshot": len(self._changed),
+        }
+
+    async def _write(self, identity: str) -> None:
+        if not self.notes.on:
+            await self.notes.begin(on=True)
+        earlier = await self.notes.cut()
+        changed, self._changed = self._changed, set()  # whatever changes from here on has been noted
+        layers, merged = list(self._layers), set(changed)
+        while layers and layers[-1].entries < _FACTOR * len(merged):
+            merged.update(self._keys_in.get(layers.pop().id, ()))
+        try:
+            if merged or not layers:
+                layers.append(await self._new_layer(merged if layers else None))
+            head = PictureHead(storage=identity, layers=tuple(layers))
+            record = msgspec.to_builtins(head)
+            self._version = await self.base.storage.put(self.head_path, record, expected=self._version)
+        except StaleVersion:
+            _log.warning(
+                "the index snapshot (a cache of the certificate list) was overwritten by another process, and will be "
+                "written again. If this recurs, check that no other cluster uses the same storage paths"
+            )
+            self._layers, self._version = (), (await self.base.storage.get_current(self.head_path)).version
+            return
+        except AcmeManagerError:
+            self._changed |= changed
+            raise
+        self._layers = head.layers
+        before = self._keys_in
+        self._keys_in = {layer.id: before.get(layer.id, merged) for layer in layers[1:]}
+        await self._forget(earlier)
+
+    async def _new_layer(self, changed: Collection[str] | None) -> Layer:
+        """Write what the map has of these certificates, or of all."""
+        id, parts, entries = new_name(self.notes.term), 0, 0
+        for batch in self._batches(changed):
+            text = await aside(len(batch) > _SHORT, pack, batch)
+            await self.base.storage.put(self.part_path(id, parts), {"owner": RECORD_OWNER, "entries": text}, expected=0)
+            parts, entries = parts + 1, entries + len(batch)
+        return Layer(id=id, parts=parts, entries=entries)
+
+    def _batches(self, changed: Collection[str] | None) -> Iterator[dict[str, bytes]]:
+        batch, size = dict[str, bytes](), 0
+        for key in tuple(self.base.state.certificates.keys()) if changed is None else changed:
+            text = self.base.state.certificates.entries.text(key) or GONE
+            if len(text) > _LONG or key in self.base.state.unclean:
+                text = LEFT_OUT
+            if text != GONE or changed is not None:
+                batch[key] = text
+                size += len(key) + len(text)
+            if size > _PART:
+                yield batch
+                batch, size = {}, 0
+        if batch:
+            yield batch
+
+    async def _forget(self, notes: Collection[str]) -> None:
+        """Remove what the picture has made superfluous."""
+        needed = {self.part_path(layer.id, number) for layer in self._layers for number in range(layer.parts)}
+        parts = await self.base.storage.list(keys.PICTURE_PART.at(self.base.prefix))
+        unneeded = removable((part for part in parts if part not in needed), self.notes.term)
+        await together(self.base.storage.purge, [*notes, *unneeded], at_once=_AT_ONCE)
+
+
+def pack(entries: Mapping[str, bytes]) -> str:
+    """Return the text of a part."""
+    return base64.b64encode(zlib.compress(msgspec.msgpack.encode(entries), level=1)).decode()
+
+
+def _unpack(text: str) -> dict[str, bytes]:
+    """Return the entries of a part. Raises ValueError."""
+    try:
+        return _decoder.decode(zlib.decompress(base64.b64decode(text, validate=True)))
+    except zlib.error as error:
+        raise ValueError(f"a part of the snapshot is damaged: {error}") from error

@@ -1,0 +1,96 @@
+"""Records that are kept in storage and copied to the shared map, where every node can read them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.state.tables import Entries, too_late
+from acme_manager.storage.keys import Kind
+
+T = TypeVar("T")
+
+
+class StoredEntries(Generic[T]):
+    """Records of one type, by the key `<owner>/<id>`. Only the leader writes, and its callers take turns.
+
+    Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown.
+    """
+
+    def __init__(self, base: Base, kind: Kind, prefix: str, record_type: type[T], key_of: Callable[[T], str]) -> None:
+        def decode(secret: Mapping[str, Any]) -> T:
+            return msgspec.json.decode(str(secret.get("record")), type=record_type)
+
+        def encode(record: T) -> Mapping[str, Any]:
+            return {"record": msgspec.json.encode(record).decode()}
+
+        self._ring = base.ring
+        self._key_of = key_of
+        self._records = base.records(kind, decode, encode)
+        self._shared = Entries(base.ring, prefix, record_type)
+        self._unsaved: set[str] = set()
+
+    def get(self, key: str) -> T | None:
+        """Return a record, if there is one."""
+        return self._shared.get(key)
+
+    def all(self, owner: str = "") -> Iterator[T]:
+        """Yield the records of an owner, or of all owners, in no particular order."""
+        for _, record in self._shared.items(f"{owner}/" if owner else ""):
+            yield record
+
+    async def put(self, record: T) -> None:
+        """Store a record, then share it."""
+        key = self._key_of(record)
+        await self._records.put(record, *key.split("/"))
+        with too_late():
+            self._shared.put(key, record)
+
+    def put_soon(self, record: T) -> None:
+        """Share a record now, and leave it to `flush` to store it. Raises NotLeader, NoQuorum."""
+        key = self._key_of(record)
+        self._shared.put(key, record)
+        self._unsaved.add(key)
+
+    async def flush(self) -> None:
+        """Store the records that `put_soon` has only shared."""
+        for key in sorted(self._unsaved):
+            record = self.get(key)
+            if record is not None:
+                await self._records.put(record, *key.split("/"))
+            if record == self.get(key):
+                self._unsaved.discard(key)
+
+    async def remove(self, record: T) -> None:
+        """Remove a record from storage, then from the shared map."""
+        key = self._key_of(record)
+        await self._records.forget(*key.split("/"))
+        with too_late():
+            self._shared.remove(key)
+
+    async def load(self, is_unsaved: Callable[[T, T | None], bool] | None = None) -> None:
+        """As a new leader, make the shared map equal to storage.
+
+        A shared record is stored instead if storage was rolled back, or if `is_unsaved(shared, stored)` says that the
+        previous leader stopped before it could store the record.
+        """
+        stored = {self._key_of(record): record for record in (await self._records.all()).values()}
+        rolled_back = await self._ring.storage.is_behind()
+        self._unsaved.clear()
+        with too_late():
+            for key, shared in list(self._shared.items()):
+                in_storage = stored.pop(key, None)
+                if shared == in_storage:
+                    continue
+                if rolled_back or (is_unsaved is not None and is_unsaved(shared, in_storage)):
+                    self._unsaved.add(key)
+                elif in_storage is None:
+                    self._shared.remove(key)
+                else:
+                    self._shared.put(key, in_storage)
+            for key, record in stored.items():
+                self._shared.put(key, record)
+        await self.flush()

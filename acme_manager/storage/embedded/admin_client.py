@@ -1,0 +1,85 @@
+"""The supervisor's own requests to OpenBao, as the role `keeper`."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Self
+
+import msgspec
+import trio
+from hvac.api.auth_methods import AppRole
+
+from acme_manager.config.model import VaultConfig
+from acme_manager.storage.embedded.timeouts import ANSWER
+from acme_manager.storage.errors import ErrorResponse, NoResponse
+from acme_manager.storage.transport import VaultTransport
+
+
+class BaoHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """What an OpenBao tells everybody about itself. `standby` is also true without an active node."""
+
+    initialized: bool
+    sealed: bool
+    standby: bool
+    version: str
+    cluster_id: str = ""
+    server_time_utc: int = 0
+
+
+class Keeper:
+    """Asks one OpenBao: our own by its socket, or another node's by its URL, with our certificate in `tls`."""
+
+    def __init__(self, config: VaultConfig, *, tls: ssl.SSLContext | None = None) -> None:
+        self._transport = VaultTransport(config, io_timeout=ANSWER, connections=2, tls=tls)
+        method = AppRole(self._transport.adapter)
+        self._login = partial(
+            method.login, config.role_id, config.secret_id, use_token=False, mount_point=config.mount_path
+        )
+
+    @property
+    def token(self) -> str:
+        """The token of the last login."""
+        return self._transport.adapter.token or ""
+
+    async def health(self) -> BaoHealth:
+        """Return what it says without a login. Raises NoResponse."""
+        told = await self._transport.look("sys/health")
+        try:
+            return msgspec.convert(told, BaoHealth)
+        except msgspec.ValidationError:  # it has only errors to tell, as while a snapshot is restored
+            raise NoResponse(f"does not report its health: {told.get('errors')}") from None
+
+    async def answers(self) -> bool:
+        """Return whether it runs at all."""
+        try:
+            await self.health()
+        except NoResponse:
+            return False
+        return True
+
+    async def log_in(self) -> None:
+        """Log in. That is a write, so it succeeds only if the whole cluster works. Raises NoResponse, ErrorResponse."""
+        answer = await self._transport.run(self._login, abandon=True)
+        self._transport.adapter.token = answer["auth"]["client_token"]
+
+    async def call(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        """Send a request below `/v1/`, and log in for it if necessary. Raises NoResponse, ErrorResponse."""
+        request = partial(self._transport.adapter.request, method, f"/v1/{path}", json=body)
+        if self._transport.adapter.token is not None:
+            try:
+                return await self._transport.run(request, abandon=True)
+            except ErrorResponse as refusal:
+                if refusal.status != 403:  # otherwise the token may have expired
+                    raise
+        await self.log_in()
+        return await self._transport.run(request, abandon=True)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """Close its connections. The token expires by itself."""
+        with trio.move_on_after(1, shield=True):
+            await self._transport.close()

@@ -1,0 +1,355 @@
+"""`/ui/operations`: start, pause, resume and abort operations on many certificates, and follow their progress.
+
+`/ui/certificates-labels` and `-owner` change many for which nothing is ordered.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+import attrs
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.api.bulk_operations import begin_noted, label_noted, operation_record, transfer_noted
+from acme_manager.api.request import current_request, services
+from acme_manager.domain.bulk_operation import Failure, OperationKind, OperationState, Selector, plain_serial
+from acme_manager.domain.certificate import EVERYTHING, Certificate, CertificateId
+from acme_manager.domain.request import LabelParams, OperationParams, Reason, listed, parse_reason
+from acme_manager.domain.search import typed_serial
+from acme_manager.domain.times import rfc3339
+from acme_manager.domain.titles import title_of
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.alerts.grouping import without_names
+from acme_manager.services.bulk_operations.actions import ChangedMany
+from acme_manager.services.bulk_operations.preview import FORMULA
+from acme_manager.services.catalogue.views import CatalogueQuery
+from acme_manager.util.concurrency import Checkpoints
+from acme_manager.web.filters import REASONS, count, instant
+from acme_manager.web.forms import Form, form_page, submitted
+from acme_manager.web.hosts import Machine
+from acme_manager.web.page import go_to, page, page_or_json, wait_for_copy
+from acme_manager.web.viewer import Viewer, find_overseer
+
+routes = Blueprint("ui_operations", __name__, url_prefix="/ui")
+
+_TYPED = "typed"
+_ABORT = "abort"
+_READERS = 200  # to select from
+LABELS = {
+    "kind": "Action",
+    "all": "All certificates",
+    "issued_before": "Issued before",
+    "reason": "Reason",
+    "revoke": "Revoke old certificates",
+    "same_key": "Reuse keys",
+    "to": "New issuer",
+    "new_key_type": "New key type",
+    "days": "Spread over days",
+    "any_time": "Ignore renewal windows and freezes",
+    "share": "Drill percentage",
+    "end_tokens": "Tokens that can read the new keys",
+    _TYPED: "Confirmation",
+}
+_BETWEEN = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"[,;\t\n]+")}
+_SHOWN = 5  # serial numbers
+_LINES = re.compile(r"[,\n]+")
+_OWNER = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^,\n]+))')
+
+
+class Draft(msgspec.Struct, frozen=True, kw_only=True):
+    """An operation that has not been started. `kind` is empty until one has been chosen."""
+
+    kind: str = ""
+    params: OperationParams
+
+    @classmethod
+    def read(cls, form: Form) -> Draft:
+        """Read a draft."""
+
+        def many(name: str) -> tuple[str, ...]:
+            parts = (part.strip() for value in form.all(name) for part in _BETWEEN.get(name, _LINES).split(value))
+            return tuple(dict.fromkeys(part for part in parts if part))
+
+        def owners() -> Iterator[str]:
+            for quoted, plain in (found.groups() for value in form.all("owners") for found in _OWNER.finditer(value)):
+                yield quoted.replace('""', '"') if quoted else plain.strip()
+
+        kind, read = form["kind"], {str: form.__getitem__, bool: form.ticked, int: form.number, tuple: many}
+        found: dict[str, Any] = {
+            field.name: read[type(field.default)](field.name) for field in attrs.fields(OperationParams)
+        }
+        found |= {"owners": tuple(dict.fromkeys(name for name in owners() if name)), "preview": False}
+        found |= {"issued_before": _in_utc(found["issued_before"]), "to": found["to"] if kind == "move" else ""}
+        if kind != "replace":  # the form hides them
+            found |= {"new_key_type": "", "days": 0, "share": 0, "any_time": False}
+        return cls(kind=kind if kind in set(OperationKind) else "", params=OperationParams(**found))
+
+    @property
+    def chosen(self) -> OperationKind:
+        """The chosen kind. Raises InvalidRequest if there is none."""
+        if not self.kind:
+            raise InvalidRequest("choose an action", "kind")
+        return OperationKind(self.kind)
+
+    @property
+    def owners(self) -> str:
+        """The owners as people can type them."""
+        return ", ".join(map(quoted, self.params.owners))
+
+    @property
+    def fields(self) -> Iterator[tuple[str, str]]:
+        """The fields of a form with the same content, without empty ones. Several values are one field, as forms can't
+        have thousands."""
+        for name, value in {"kind": self.kind, **attrs.asdict(self.params), "owners": self.owners}.items():
+            if value:
+                yield name, ",".join(value) if isinstance(value, tuple) else "on" if value is True else str(value)
+
+
+def quoted(owner: str) -> str:
+    """Return an owner for a list separated by commas: in quotes if blanks, commas or quotes are part of the name."""
+    plain = owner == owner.strip() and not {",", '"'} & set(owner)
+    return owner if plain else '"{}"'.format(owner.replace('"', '""'))
+
+
+def _in_utc(text: str) -> str:
+    """Add what people leave out, time and zone, as UTC. Invalid text is returned unchanged, for the error to quote."""
+    try:
+        at = datetime.fromisoformat(text)
+    except ValueError:
+        return text
+    return text if at.tzinfo is not None else rfc3339(at.replace(tzinfo=UTC))
+
+
+async def in_words(said: Selector | OperationParams, known: Iterable[Certificate] = ()) -> list[tuple[str, str]]:
+    """Describe what certificates are selected by, as terms and texts; those that are `known` by their titles."""
+    serials = said.serials
+    more = f" and {len(serials) - _SHOWN} more" if len(serials) > _SHOWN else ""
+    shown = tuple(map(typed_serial, serials[:_SHOWN]))
+    titles, turns = dict[str, str](), Checkpoints()
+    for one in known if shown else ():
+        if (serial := plain_serial(one.serial)) in shown:
+            titles[serial] = title_of(one)
+        await turns.take()
+    unknown = bool(set(shown) - titles.keys())
+    named = [key.partition("/")[2] for key in said.keys] if isinstance(said, Selector) and said.owners else []
+    pairs = [
+        ("Selection", "all certificates" if said.all else ""),
+        ("Issuer", " or ".join(said.issuers)),
+        ("Owner", listed(map(quoted, said.owners))),
+        ("Name", " or ".join(said.names)),
+        ("Key type", " or ".join(said.key_types)),
+        ("Certificates", "" if unknown else ", ".join(titles[one] for one in shown) + more),
+        ("Certificate", listed(named)),
+        ("Serial number", (", " if more else " or ").join(serials[:_SHOWN]) + more if unknown else ""),
+        ("Labels", " and ".join(said.labels)),
+        ("Marked for early renewal", "yes" if said.ari else ""),
+        ("Issued before", instant(said.issued_before, "")),
+    ]
+    return [(term, text) for term, text in pairs if text]
+
+
+def what_of_old(kind: OperationKind, *, revoke: bool) -> str:
+    """Describe what happens to the old certificates."""
+    if kind is OperationKind.REVOKE:
+        return "are revoked and deleted"
+    return "are revoked once replaced" if revoke else "stay valid until they expire"
+
+
+def reason_in_words(reason: Reason | None) -> str:
+    """Return the label of a revocation reason; empty if none is given."""
+    return "" if reason is None else REASONS[reason][0] if reason in REASONS else reason.name
+
+
+@routes.get("/operations")
+async def operations() -> Response:
+    """Show the operations that have not ended, and the last ones that have."""
+    viewer, known = await find_overseer(), services().operations
+    found = known.list()
+    shown = [(one, await known.progress(one)) for one in found]
+    data = [await operation_record(one) for one in found]
+    drills = [(one, progress, known.drills.outcome(one)) for one, progress in shown if one.share]
+    return await page_or_json("operations.html", viewer, data, shown=shown, drills=drills)
+
+
+@routes.get("/operation")
+async def operation() -> Response:
+    """Show one operation, with its failures."""
+    viewer, known = await find_overseer(), services().operations
+    id = current_request().args.get("id", "")
+    await wait_for_copy(lambda: known.get(id))
+    one = known.get(id)
+    found = await known.progress(one)
+    return await page_or_json(
+        "operation.html",
+        viewer,
+        await operation_record(one),
+        outcome=known.drills.outcome(one) if one.share else None,
+        one=one,
+        progress=found,
+        causes=grouped(found.failures),
+        selection=await in_words(one.selector, services().certificates.list(EVERYTHING)),
+        old=what_of_old(one.kind, revoke=one.revoke),
+        reason=reason_in_words(one.reason),
+    )
+
+
+@form_page(routes, "operation-new", kept=True, admin=True)
+async def new_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show the form; if only the confirmation is wrong, ask for that again."""
+    if isinstance(error, InvalidRequest) and any(one.where == _TYPED for one in error.complaints):
+        return await _preview_page(viewer, form, error)
+    draft = Draft.read(form)
+    facets = (await services().catalogue.rows(EVERYTHING, CatalogueQuery(limit=1))).facets
+    return await page(
+        "operation_form.html",
+        viewer,
+        draft=draft,
+        issuers={**facets.issuers, **{name: facets.issuers.get(name, 0) for name in draft.params.issuers}},
+        key_types={**facets.key_types, **{name: facets.key_types.get(name, 0) for name in draft.params.key_types}},
+        owners=facets.owners,
+        targets=sorted(services().settings.issuers),
+        labels=LABELS,
+        failure=error,
+    )
+
+
+@new_page.submitted(anywhere=True)
+async def new_with(viewer: Viewer, form: Form) -> Response:
+    """Show the form, filled in with a selection that can be too long for a URL."""
+    return await new_page.show(viewer, form, None)
+
+
+@new_page.submitted(address="operation-preview")
+async def preview(viewer: Viewer, form: Form) -> Response:
+    """Show what the operation would do, and ask for confirmation."""
+    return await _preview_page(viewer, form)
+
+
+@new_page.submitted("operation.start", address="operation-start")
+async def start(_viewer: Viewer, form: Form) -> Response:
+    """Start the operation if the confirmed number of certificates is still right."""
+    draft, known = Draft.read(form), services().operations
+    total = len((await known.survey(draft.chosen, draft.params)).left)
+    if form[_TYPED].replace(",", "").replace(" ", "") != str(total):
+        raise InvalidRequest(
+            f"the number you typed does not match the selection, which now has {count(total, 'certificate')}: "
+            f"check the selection, then type {total} to confirm",
+            _TYPED,
+        )
+    begun, _ = await begin_noted(draft.chosen, draft.params)
+    return go_to("operation", id=begun.id, said="started")
+
+
+@submitted(routes, "operation-pause", "operation.pause", admin=True)
+async def pause(_viewer: Viewer, form: Form) -> Response:
+    """Pause an operation: start nothing more until it is resumed."""
+    return await _change(form, OperationState.PAUSED, "paused")
+
+
+@submitted(routes, "operation-resume", "operation.resume", admin=True)
+async def resume(_viewer: Viewer, form: Form) -> Response:
+    """Resume a paused operation."""
+    return await _change(form, OperationState.RUNNING, "resumed")
+
+
+@form_page(routes, "operation-abort", admin=True)
+async def abort_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation."""
+    one = services().operations.get(form["id"])
+    progress = await services().operations.progress(one)
+    return await page("operation_abort.html", viewer, one=one, progress=progress, failure=error)
+
+
+@abort_page.submitted("operation.abort")
+async def abort(_viewer: Viewer, form: Form) -> Response:
+    """Abort an operation: start nothing more, for good."""
+    if form[_TYPED].lower() != _ABORT:
+        raise InvalidRequest(f"type '{_ABORT}' to confirm", _TYPED)
+    return await _change(form, OperationState.ABORTED, "aborted")
+
+
+def grouped(failures: Sequence[Failure]) -> list[tuple[tuple[str, str], list[CertificateId]]]:
+    """Return the certificates that failed in the same way, by cause and error, the most frequent first."""
+    found: dict[tuple[str, str], tuple[tuple[str, str], list[CertificateId]]] = {}
+    for one in failures:
+        id = CertificateId.from_key(one.key)
+        alike = one.cause, without_names(one.error, (id.domain, id.name))
+        found.setdefault(alike, ((one.cause, one.error), []))[1].append(id)
+    return sorted(found.values(), key=lambda same: -len(same[1]))
+
+
+async def _change(form: Form, to: OperationState, said: str) -> Response:
+    current_request().audited = form["id"]
+    await services().operations.change(form["id"], to)
+    return go_to("operation", id=form["id"], said=said)
+
+
+async def _preview_page(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
+    current_request().action, draft = None, Draft.read(form)  # not audited, as nothing is changed
+    found = await services().operations.preview(draft.chosen, draft.params)
+    return await page(
+        "operation_preview.html",
+        viewer,
+        draft=draft,
+        found=found,
+        unable=grouped(found.unable),
+        readers=[Machine(services().tokens.get(one.id)) for one in found.readers[:_READERS]],
+        selection=await in_words(draft.params, services().certificates.list(EVERYTHING)),
+        old=what_of_old(draft.chosen, revoke=draft.params.revoke),
+        reason=reason_in_words(parse_reason(draft.params.reason)),
+        formula=FORMULA,
+        labels=LABELS,
+        failure=error,
+    )
+
+
+async def _quick_page(
+    template: str, viewer: Viewer, form: Form, error: BaseException | None = None, done: ChangedMany | None = None
+) -> Response:
+    """Show the form, and what has come of it."""
+    draft = Draft.read(form)
+    return await page(
+        template,
+        viewer,
+        draft=draft,
+        typed=form,
+        total=len(await services().operations.selected(draft.params)),
+        owners=sorted(services().owners.all()),
+        done=done,
+        failure=error,
+    )
+
+
+_labels, _owner = partial(_quick_page, "labels.html"), partial(_quick_page, "transfer.html")
+
+
+@submitted(routes, "certificates-labels", anywhere=True, admin=True)
+async def ask_labels(viewer: Viewer, form: Form) -> Response:
+    """Ask which labels to add and to remove."""
+    return await _labels(viewer, form)
+
+
+@submitted(routes, "certificates-label", "certificate.label", _labels, admin=True)
+async def label(viewer: Viewer, form: Form) -> Response:
+    """Change the labels."""
+    add, remove = (tuple(one.strip() for one in form[name].split(",") if one.strip()) for name in ("add", "remove"))
+    params = LabelParams.of(Draft.read(form).params, add=add, remove=remove)
+    return await _labels(viewer, form, done=await label_noted(params))
+
+
+@submitted(routes, "certificates-owner", anywhere=True, admin=True)
+async def ask_owner(viewer: Viewer, form: Form) -> Response:
+    """Ask for the new owner."""
+    return await _owner(viewer, form)
+
+
+@submitted(routes, "certificates-transfer", "certificate.transfer", _owner, admin=True)
+async def transfer(viewer: Viewer, form: Form) -> Response:
+    """Transfer the certificates."""
+    params = attrs.evolve(Draft.read(form).params, to=services().owners.meant_by(form["to"]))
+    return await _owner(viewer, form, done=await transfer_noted(params))

@@ -1,0 +1,301 @@
+"""`client-config.yml`: files of the Go original as they are, and every mistake with its place and remedy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from acme_manager.agent.config.load import load_client
+from acme_manager.agent.config.model import ClientConfig, CommonSection, Format, KeyRenewal
+from acme_manager.errors import ConfigInvalid
+
+GOS = """
+common:
+  cert_days: 90
+  cert_days_renewal: "20-30"
+  certificate_backup: true
+  certificate_deploy: true
+  certificate_dir: "/etc/ssl/certificates/"
+  certificate_dir_perm: 0700
+  certificate_file_perm: 0640
+  certificate_keyfile_perm: 0600
+  certificate_file_ext: ".pem"
+  certificate_keyfile_ext: ".key"
+  certificate_ca_file_ext: ".ca.pem"
+  certificate_timeout: 270
+  cmd_enabled: true
+  pre_cmd_run: "/usr/bin/systemctl is-active nginx"
+  pre_cmd_timeout: 30
+  post_cmd_run: "/usr/bin/systemctl reload nginx"
+  post_cmd_timeout: 0
+  revoke_on_update: false
+  revoke_on_delete: true
+  delay_before_delete: 1w
+  http_client_retry_max: 3
+  http_client_retry_wait_min: 1
+  http_client_retry_wait_max: 10
+  http_client_retry_status_code: [429, 500, 502, 503, 504]
+certificate:
+  - domain: testfgx01.example.com
+    issuer: letsencrypt
+    bundle: false
+    san: www.example.com,api.example.com
+    days: 30
+    renewal_days: "10-20"
+    dns_challenge: ns1
+    labels: environment=production,team=web
+    key_type: RSA2048
+    profile: shortlived
+  - domain: "*.example.com"
+    issuer: letsencrypt
+  - domain: testfgx01.example.com
+    issuer: letsencrypt
+    name: second
+    http_challenge: kvring
+storage:
+  vault:
+    role_id: a-role
+    secret_id: a-secret
+    url: http://localhost:8200
+    secret_engine: secret
+    certificate_prefix: client
+    mount_path: approle
+    retry_max: 3
+    retry_wait_min: 1
+    retry_wait_max: 10
+"""
+
+
+def read(tmp_path: Path, text: str | dict[str, Any]) -> ClientConfig:
+    path = tmp_path / "client-config.yml"
+    path.write_text(text if isinstance(text, str) else yaml.safe_dump(text))
+    return load_client(path, {}).config
+
+
+def complaints(tmp_path: Path, content: dict[str, Any]) -> dict[str, str]:
+    with pytest.raises(ConfigInvalid) as caught:
+        read(tmp_path, content)
+    return {one.where: one.message for one in caught.value.complaints}
+
+
+def test_a_file_of_the_go_original_means_what_it_meant(tmp_path: Path) -> None:
+    config = read(tmp_path, GOS)
+    common = config.common
+    assert (common.certificate_dir, common.certificate_file_perm) == (Path("/etc/ssl/certificates"), 0o640)
+    assert (common.delay_before_delete, common.post_cmd_timeout) == (7 * 86400.0, 60.0)
+    assert list(config.wanted) == ["letsencrypt/testfgx01.example.com", "letsencrypt/*.example.com", "second"]
+    assert config.certificates[0].key_type == "RSA2048"
+    assert config.vault is not None
+
+
+def test_an_empty_file_has_the_defaults(tmp_path: Path) -> None:
+    assert read(tmp_path, "") == ClientConfig(common=CommonSection())
+
+
+def test_a_file_that_is_missing_is_told_with_the_flag_that_names_it(tmp_path: Path) -> None:
+    with pytest.raises(ConfigInvalid, match=r"No such file or directory; set the path with -client\.config-path"):
+        load_client(tmp_path / "nope.yml", {})
+
+
+def test_further_keys_of_ours(tmp_path: Path) -> None:
+    (wanted,) = read(
+        tmp_path,
+        {
+            "certificate": [
+                {"domain": "EXAMPLE.com", "issuer": "ca", "formats": ["jks", "der"], "key_renewal": "renew"},
+            ]
+        },
+    ).certificates
+    assert (wanted.domain, wanted.formats, wanted.key_renewal) == (
+        "example.com",
+        (Format.JKS, Format.DER),
+        KeyRenewal.RENEW,
+    )
+
+
+def test_names_are_read_as_people_paste_them(tmp_path: Path) -> None:
+    san = "“www.example.com.; shop.example.com\nhttps://example.org/”"
+    path = tmp_path / "client-config.yml"
+    path.write_text(yaml.safe_dump({"certificate": [{"domain": "“https://Example.com/“", "issuer": "ca", "san": san}]}))
+    loaded = load_client(path, {})
+    (wanted,) = loaded.config.certificates
+    assert (wanted.domain, wanted.san) == ("example.com", "www.example.com,shop.example.com,example.org")
+    assert loaded.objections == ()
+
+
+def test_an_unknown_key_is_a_warning_with_a_guess(tmp_path: Path) -> None:
+    path = tmp_path / "client-config.yml"
+    path.write_text(
+        "common:\n  certificate_dirr: /x\ncertificate:\n- {domain: a.example, issuer: ca, sann: b}\nmore: 1\n"
+    )
+    warnings = {one.where: one.message for one in load_client(path, {}).warnings}
+    assert set(warnings) == {"common.certificate_dirr", "certificate[0].sann", "more"}
+    assert "did you mean 'certificate_dir'? (line 2)" in warnings["common.certificate_dirr"]
+
+
+def test_what_is_missing_may_be_there_with_another_name(tmp_path: Path) -> None:
+    path = tmp_path / "client-config.yml"
+    path.write_text("common: {more: 1}\ncertificate: [{domain: a.example, isuer: ca}]\n")
+    with pytest.raises(ConfigInvalid) as refused:
+        load_client(path, {})
+    told = {one.where: one.message for one in refused.value.complaints}
+    assert set(told) == {"certificate[0].issuer", "certificate[0].isuer"}
+    assert "did you mean 'issuer'?" in told["certificate[0].isuer"]
+
+
+def test_a_key_in_the_wrong_section_is_told_with_the_right_one(tmp_path: Path) -> None:
+    path = tmp_path / "client-config.yml"
+    path.write_text(
+        "cmd_enabled: true\ncommon: {group: www-data}\n"
+        "certificate: [{domain: a.example.com, issuer: le, certificate_keyfile_perm: 0640}]\n"
+    )
+
+    assert {one.where: one.message for one in load_client(path, {}).unknown} == {
+        "cmd_enabled": "unknown key here; it belongs in 'common' (line 1)",
+        "common.group": "unknown key here; it belongs in 'certificate' (line 2)",
+        "certificate[0].certificate_keyfile_perm": "unknown key here; it belongs in 'common' (line 3)",
+    }
+
+
+def test_unknown_keys_are_told_from_other_warnings_and_those_of_users_cause_none(tmp_path: Path) -> None:
+    path = tmp_path / "client-config.yml"
+    path.write_text(
+        "x-web: &web {issuer: ca, x-owner: the web team}\n"
+        "common: {post_cmd_run: reload}\n"
+        "certificate: [{<<: *web, domain: a.example}]\n"
+        "certificates: []\n"
+    )
+    loaded = load_client(path, {})
+    assert [one.issuer for one in loaded.config.certificates] == ["ca"]
+    assert [one.where for one in loaded.unknown] == ["certificates"]
+    assert [one.where for one in loaded.warnings] == ["certificates", "common.post_cmd_run"]
+
+
+@pytest.mark.parametrize(("text", "ended"), [("common:\n", True), ("common:", False), ("", False)])
+def test_a_file_that_lacks_its_last_line_break_can_be_told(tmp_path: Path, text: str, ended: bool) -> None:
+    path = tmp_path / "client-config.yml"
+    path.write_text(text)
+    assert load_client(path, {}).ended is ended
+
+
+def test_every_mistake_is_found_at_once(tmp_path: Path) -> None:
+    found = complaints(
+        tmp_path,
+        {
+            "common": {
+                "certificate_deploy": True,
+                "certificate_backup": True,
+                "certificate_dir_perm": "9",
+                "cmd_enabled": "perhaps",
+                "delay_before_delete": "soon",
+                "http_client_retry_status_code": [200],
+            },
+            "certificate": [
+                {"domain": "a b", "issuer": "ca/x", "name": "../x", "key_type": "dsa", "labels": "__a=b"},
+                {"issuer": "ca", "formats": ["zip"], "key_renewal": "often", "check": "nowhere", "days": -1},
+            ],
+        },
+    )
+    assert set(found) == {
+        "common.certificate_dir_perm",
+        "common.cmd_enabled",
+        "common.delay_before_delete",
+        "common.http_client_retry_status_code",
+        *(f"certificate[0].{key}" for key in ("domain", "issuer", "name", "key_type", "labels")),
+        *(f"certificate[1].{key}" for key in ("domain", "formats", "key_renewal", "check", "days")),
+    }
+
+
+@pytest.mark.parametrize(
+    ("common", "certificates", "where"),
+    [
+        ({"certificate_deploy": True}, [], "common.certificate_dir"),
+        ({"certificate_backup": True}, [], "storage.vault"),
+        ({"certificate_keyfile_ext": ".crt"}, [], "common.certificate_file_ext"),
+        ({"http_client_retry_wait_min": 40}, [], "common.http_client_retry_wait_min"),
+        ({"post_cmd_run": "echo 'x"}, [], "common.post_cmd_run"),
+        ({}, [{"name": "a"}, {"name": "a", "domain": "b.example"}], "certificate[1]"),
+        ({}, [{}, {"domain": "A.example"}], "certificate[1]"),
+        ({}, [{"dns_challenge": "x", "http_challenge": "y"}], "certificate[0]"),
+        ({"cert_days": 30}, [{"renewal_days": "20-30"}], "certificate[0].renewal_days"),
+        ({}, [{"post_cmd_run": "'"}], "certificate[0].post_cmd_run"),
+    ],
+)
+def test_values_that_do_not_go_together(
+    tmp_path: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str
+) -> None:
+    listed = [{"domain": "a.example", "issuer": "ca", **one} for one in certificates]
+    assert set(complaints(tmp_path, {"common": common, "certificate": listed})) == {where}
+
+
+def test_the_folder_of_certificates_is_not_that_of_the_configuration(tmp_path: Path) -> None:
+    assert set(complaints(tmp_path, {"common": {"certificate_dir": f"{tmp_path}/"}})) == {"common.certificate_dir"}
+
+
+def test_pull_mode_needs_a_folder_for_the_files(tmp_path: Path) -> None:
+    path = tmp_path / "client-config.yml"
+    path.write_text("common: {certificate_deploy: false}\n")
+    assert load_client(path, {}).config.common.certificate_dir is None
+    with pytest.raises(ConfigInvalid) as caught:
+        load_client(path, {}, pull=True)
+    (complaint,) = caught.value.complaints
+    assert complaint.where == "common.certificate_dir"
+    assert "-client.pull-only" in complaint.message
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_commands_that_never_run_cause_warnings(tmp_path: Path, enabled: bool) -> None:
+    path = tmp_path / "client-config.yml"
+    common = {"cmd_enabled": enabled, "pre_cmd_run": "true", "post_cmd_run": "true"}
+    plain = {"domain": "a.example", "issuer": "ca"}
+    certificates = [plain, {**plain, "domain": "b.example", "post_cmd_run": "true", "rollback": True}]
+    path.write_text(yaml.safe_dump({"common": common, "certificate": certificates}))
+    warnings = {one.where: one.message for one in load_client(path, {}).warnings}
+    ignored = {"common.pre_cmd_run", "common.post_cmd_run", "certificate[1].post_cmd_run", "certificate[1].rollback"}
+    assert set(warnings) == (set() if enabled else ignored)
+    assert all("cmd_enabled" in message for message in warnings.values())
+
+
+@pytest.mark.parametrize(("quote", "warned"), [("", True), ("'", False), ('"', False)])
+def test_a_wildcard_s_file_in_a_shell_s_command_needs_quotes(tmp_path: Path, quote: str, warned: bool) -> None:
+    path, files = tmp_path / "client-config.yml", tmp_path / "certs/ca/*.a.example"
+    command = f"cat {quote}{files}.crt{quote} {quote}{files}.key{quote} >/etc/ssl/all.pem"
+    common = {
+        "certificate_dir": str(tmp_path / "certs"),
+        "cmd_enabled": True,
+        "cmd_shell": True,
+        "post_cmd_run": command,
+    }
+    path.write_text(yaml.safe_dump({"common": common, "certificate": [{"domain": "*.a.example", "issuer": "ca"}]}))
+    loaded = load_client(path, {})
+    assert [one.where for one in loaded.warnings] == (["common.post_cmd_run"] if warned else [])
+
+
+def test_a_program_that_can_not_run_on_this_host_causes_a_warning(tmp_path: Path) -> None:
+    path, script = tmp_path / "client-config.yml", tmp_path / "deploy.sh"
+    script.write_bytes(b"#!/bin/sh\r\ntrue\r\n")
+    script.chmod(0o700)
+    troubles = {
+        "nxgin -s reload": "there is no program 'nxgin'",
+        "/none/x y": "there is no program '/none/x'",
+        "/bin/sh /none/x": "there is no script '/none/x'",
+        "sh -c /none/x": "",
+        f"{script} now": "has Windows line endings",
+        "true": "",
+        "'true' a": "",
+        "php* x": "",
+    }
+    for command, trouble in troubles.items():
+        wanted = {"domain": "a.example", "issuer": "ca", "post_cmd_run": command}
+        path.write_text(yaml.safe_dump({"common": {"cmd_enabled": True}, "certificate": [wanted]}))
+        warnings = [one.message for one in load_client(path, {}).warnings]
+        assert [trouble in message for message in warnings] == ([True] if trouble else []), command
+
+
+@pytest.mark.parametrize("check", ["[localhost:443, 'localhost:25/smtp']", "localhost:443, localhost:25/smtp"])
+def test_several_places_can_be_checked(tmp_path: Path, check: str) -> None:
+    (one,) = read(tmp_path, f"certificate:\n  - domain: a.example\n    issuer: le\n    check: {check}\n").certificates
+    assert one.check == "localhost:443 localhost:25/smtp"

@@ -1,0 +1,14 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from acme_manager.agent.verification import services
+
+
+@pytest.fixture(autouse=True)
+def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The agent sees none of the services of the machine that runs the tests, and none of their settings."""
+    monkeypatch.setattr(services, "listeners", list)
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", Path("/none"))

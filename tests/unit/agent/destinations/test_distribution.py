@@ -1,0 +1,561 @@
+"""Certificates for things without an agent: they are done when they are served."""
+
+from __future__ import annotations
+
+import json
+import os
+from datetime import timedelta
+from typing import Any
+
+import attrs
+import pytest
+import structlog
+import trio
+from structlog.testing import capture_logs
+from trio.testing import MockClock
+
+from acme_manager.agent import destinations
+from acme_manager.agent.config.load import LastConfiguration
+from acme_manager.agent.run import INCOMPLETE, OK, Runner
+from acme_manager.agent.subcommands import Subcommands
+from acme_manager.errors import NotFound
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import background
+from tests.parts.program import PATIENCE
+from tests.unit.agent.destinations.devices import Device, device, noted, program_in
+from tests.unit.agent.world import Host, fill, host
+
+__all__ = ["host"]
+
+FW: dict[str, Any] = {"domain": "fw.example.com", "issuer": "ca"}
+NAME = "ca/fw.example.com"
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What a device shows at once is what it shows."""
+    monkeypatch.setattr(destinations, "RELOAD", 0.0)
+
+
+def configure(host: Host, *devices: Device, **more: Any) -> None:
+    program = program_in(host.folder)
+    names = [one.name for one in devices]
+    host.configure({**FW, "destinations": names}, destinations=[one.entry(program, **more) for one in devices])
+
+
+def reported(host: Host, name: str) -> dict[str, Any]:
+    """The last report about a destination: it is like one of a host."""
+    report = [one for one in host.server.reports if one["host"] == name][-1]
+    found: dict[str, Any] = report["certificates"][0]
+    return found
+
+
+def metric(host: Host, name: str) -> float | None:
+    """What a metric says about the only destination."""
+    labels = {"destination": "cloud", "issuer": "ca", "name": "", "domain": "fw.example.com"}
+    return host.registry.get_sample_value(f"acme_manager_destination_{name}", labels)
+
+
+def later(host: Host, **time: float) -> None:
+    host.clock.at += timedelta(**time)
+
+
+async def test_a_device_that_says_success_and_serves_the_old_one_turns_green_by_itself(host: Host) -> None:
+    async with device(host.folder, "fw") as fw:
+        fw.become("lies")
+        configure(host, fw)
+        ran = await host.run()
+        assert ran.code == INCOMPLETE
+        assert "fw.example.com is not served by fw: 127.0.0.1" in ran.problems[0]
+        assert "serves a different certificate" in reported(host, "fw")["served"]["why"]
+        await host.run()
+        assert fw.runs == ["deploy"]  # a pause, since each try may harm
+        fw.become("well")
+        later(host, minutes=5)
+        assert (await host.run()).code == OK
+        assert reported(host, "fw")["served"]["ok"]
+        assert reported(host, "fw")["fingerprint"] == host.server.kept[NAME].certificate.fingerprint
+        later(host, days=1)
+        await host.run()
+        assert (fw.runs, host.server.calls) == (["deploy"] * 2, ["create"])
+
+
+async def test_a_device_that_was_off_for_two_days_has_its_certificate_with_the_next_run(host: Host) -> None:
+    async with device(host.folder, "fw") as fw:
+        configure(host, fw)
+        await host.run()
+    host.server.renew_by_itself(NAME)
+    fw.become("refuses")  # as it does not answer
+    for _ in range(12):
+        assert (await host.run()).code == INCOMPLETE
+        later(host, hours=4)
+    tries = len(fw.runs)
+    assert tries < 12
+    async with device(host.folder, "fw") as fw:
+        fw.become("well")
+        assert (await host.run()).code == OK
+        assert (len(fw.runs), host.server.calls) == (tries + 1, ["create"])
+
+
+async def test_the_first_failure_stops_the_rest_for_a_day_and_says_so_once(host: Host) -> None:
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two, device(host.folder, "six") as six:
+        one.become("refuses")
+        configure(host, one, two, six)
+        with capture_logs() as logs:
+            first, *others = (await host.run()).problems
+        assert "not served by one: the import was refused" in first
+        assert [problem.partition(" until ")[0] for problem in others] == ["delivery to two, six is postponed"]
+        assert not reported(host, "two")["served"].get("ok")
+        assert "PRIVATE KEY-----\\n" not in str(logs)
+        assert "the key was ****" in str(logs)
+        later(host, hours=20)
+        await host.run(forced=True)
+        assert (len(one.runs), two.runs, six.runs) == (2, [], [])
+        later(host, hours=5)  # by then, people know; the others must not run out of time
+        await host.run()
+        assert (two.runs, six.runs) == (["deploy"], ["deploy"])
+
+
+async def test_what_people_want_delivered_again_waits_for_nothing_once(host: Host) -> None:
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two, device(host.folder, "six") as six:
+        one.become("refuses")
+        two.become("refuses")
+        configure(host, one, two, six)
+        runner = host.runner()
+        await runner.run()
+        for _ in range(2):  # the server says it again and again
+            runner.wishes.hear({"two": 1, "somebody else's": 1}, ["one", "two", "six"])
+            await runner.run()
+        assert (one.runs, two.runs, six.runs) == (["deploy"], ["deploy"], [])
+
+
+async def test_a_wrong_password_affects_only_its_own_device_and_is_never_shown(host: Host) -> None:
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
+        configure(host, one, two)
+        program = program_in(host.folder)
+        wrong = {**one.entry(program), "env": {"FOLDER": str(one.folder), "PASSWORD": "not it"}}
+        host.configure({**FW, "destinations": ["one", "two"]}, destinations=[wrong, two.entry(program)])
+        with capture_logs() as logs:
+            (problem,) = (await host.run()).problems
+        assert "not served by one: no access with ****" in problem
+        assert reported(host, "two")["served"]["ok"]
+        assert "not it" not in str([logs, host.server.reports, noted(host.certificates)])
+        await host.run()
+        assert one.runs == ["deploy"]  # devices lock out who tries too often
+
+
+async def test_a_program_that_hangs_is_ended_with_its_children_and_a_changed_one_is_not_run(
+    host: Host, forward_clock: MockClock
+) -> None:
+    async with device(host.folder, "fw") as fw:
+
+        async def wait_for_its_child() -> None:
+            while not (fw.folder / "child").exists() or not (fw.folder / "child").read_text():  # noqa: ASYNC110 nobody tells us
+                await trio.sleep(0.01)
+            forward_clock.jump(600)
+
+        fw.become("hangs")
+        configure(host, fw, timeout=600)
+        async with background(wait_for_its_child):
+            assert "did not finish within 600 s" in (await host.run()).problems[0]
+        with pytest.raises(ProcessLookupError):
+            os.kill(int((fw.folder / "child").read_text()), 0)
+        fw.become("well")
+        with (host.folder / "to-a-device").open("a") as file:
+            file.write("# changed\n")
+        assert "does not match its checksum" in (await host.run(forced=True)).problems[0]
+        assert fw.runs == ["deploy"]
+
+
+async def test_what_has_no_port_is_asked_through_its_program(host: Host) -> None:
+    async with device(host.folder, "cloud") as cloud:
+        cloud.become("lies")
+        configure(host, cloud, check="", env={"ACTIONS": "verify"})
+        assert "it has another one" in (await host.run()).problems[0]
+        cloud.become("well")
+        later(host, minutes=5)
+        assert (await host.run()).code == OK
+        runs = len(cloud.runs)
+        await host.run()
+        assert len(cloud.runs) == runs  # that may cost money
+        (cloud.folder / "served.pem").write_text("")  # somebody has removed it
+        later(host, minutes=61)
+        assert (await host.run()).code == OK
+        assert cloud.runs[runs:] == ["describe", "verify", "deploy", "describe", "verify"]
+        (cloud.folder / "password").write_text("another")
+        later(host, minutes=61)
+        for _ in range(2):
+            assert (await host.run()).code == OK  # that says nothing about the certificate
+            assert "no access" in reported(host, "cloud")["unseen"]
+            assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
+        assert cloud.runs[-2:] == ["describe", "verify"]
+        (cloud.folder / "password").write_text("secret of cloud")
+        runs = len(cloud.runs)
+        configure(host, cloud, check="")
+        host.server.renew_by_itself(NAME)
+        for _ in range(2):  # the program says that it has it, and nobody can look
+            ran = await host.run()
+            assert (ran.code, ran.problems) == (OK, [])  # so that a timer of before does not fail for ever
+            assert "not verified: add 'check: host:port'" in ran.unseen[0]
+            assert host.counted("client_last_run_timestamp_seconds") == host.clock.at.timestamp()
+            assert (metric(host, "served"), metric(host, "served_unseen")) == (None, 1)
+            assert "the result is not verified" in reported(host, "cloud")["unseen"]
+        assert cloud.runs[runs:] == ["describe", "deploy", "describe"]
+
+
+async def test_failed_verification_is_never_shown_as_served(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    async with device(host.folder, "cloud") as cloud:
+        configure(host, cloud, check="", env={"ACTIONS": "verify"})
+        await host.run()
+        (cloud.folder / "served.pem").write_text("")
+        (cloud.folder / "password").write_text("expired")
+        later(host, minutes=61)
+        await host.run()
+        commands = Subcommands(runner=host.runner())
+        assert await commands.run("status", ()) == OK
+        assert "cloud: not verified: no access" in capsys.readouterr().out
+        assert await commands.run("deliver", ["cloud"]) == INCOMPLETE
+        assert cloud.runs.count("deploy") == 2
+        assert await commands.run("status", ()) == INCOMPLETE
+        (cloud.folder / "password").write_text("secret of cloud")
+        assert await commands.run("deliver", ["cloud"]) == OK
+        assert host.server.kept[NAME].cert in (cloud.folder / "served.pem").read_text()
+        assert await commands.run("status", ()) == OK
+
+
+async def test_a_service_that_was_not_reloaded_is_not_served_although_its_files_are_there(host: Host) -> None:
+    async with device(host.folder, "cloud") as cloud:
+        cloud.become("does half")
+        configure(host, cloud, check="", env={"ACTIONS": "verify"})
+        for _ in range(2):
+            assert "the reload failed" in (await host.run()).problems[0]
+            later(host, minutes=9)
+        assert cloud.runs.count("deploy") == 2
+        assert not reported(host, "cloud")["served"].get("ok")
+        cloud.become("well")
+        later(host, minutes=9)
+        assert (await host.run()).code == OK
+        assert reported(host, "cloud")["served"]["ok"]
+
+
+async def test_what_nobody_has_seen_is_delivered_again_when_people_ask_and_revokes_nothing(host: Host) -> None:
+    async with device(host.folder, "cloud") as cloud:
+        destinations = [{**cloud.entry(program_in(host.folder)), "check": ""}]
+        for names in ("", "more.example.com"):
+            entry = {**FW, "destinations": ["cloud"], "san": names}
+            host.configure(entry, destinations=destinations, revoke_on_update=True)
+            assert (await host.run()).unseen
+        assert (cloud.runs.count("deploy"), host.server.revoked) == (2, [])
+        (cloud.folder / "served.pem").write_text("")  # it was reset
+        await Subcommands(runner=host.runner()).run("deliver", ["cloud"])
+        assert host.server.kept[NAME].cert in (cloud.folder / "served.pem").read_text()
+        runner = host.runner()
+        runner.wishes.hear({"cloud": 1}, ["cloud"])
+        for _ in range(2):
+            await runner.run()
+        assert cloud.runs.count("deploy") == 4
+
+
+async def test_a_person_delivers_to_one_destination_after_a_look_at_what_that_would_do(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def deliver(*names: str, **flags: bool) -> tuple[int, str]:
+        code = await Subcommands(runner=host.runner(**flags)).run("deliver", names)
+        return code, capsys.readouterr().out
+
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
+        one.become("refuses")
+        configure(host, one, two, env={"ACTIONS": "preview"})
+        await host.run()
+        code, said = await deliver("two", dry_run=True)
+        assert (code, two.runs) == (OK, ["describe", "preview"])
+        assert "the login works; a delivery would replace the certificate; 127.0.0.1" in said
+        (two.folder / "password").write_text("another one")
+        code, said = await deliver("two", dry_run=True)
+        assert (code, "no access with ****" in said) == (INCOMPLETE, True)
+        (two.folder / "password").write_text("secret of two")
+        code, said = await deliver("two", json=True)
+        shown = json.dumps([{"destination": "two", "certificate": NAME, "result": "served"}], indent=2)
+        assert (code, said.endswith(f"{shown}\n")) == (OK, True)
+        assert one.runs == ["deploy"]
+        (host.folder / "to-a-device").chmod(0o644)
+        code, said = await deliver("two", dry_run=True)
+        assert (code, "is not executable" in said) == (INCOMPLETE, True)
+        with pytest.raises(NotFound, match="no destination 'three'"):
+            await deliver("three")
+
+
+async def test_a_device_makes_its_own_key_and_nobody_else_ever_has_it(host: Host) -> None:
+    async with device(host.folder, "bmc") as bmc:
+        own = {**FW, "destinations": ["bmc"], "device_key": True}
+        host.configure(own, destinations=[bmc.entry(program_in(host.folder))])
+        with capture_logs() as logs:
+            assert (await host.run()).code == OK
+            host.server.renew_by_itself(NAME)
+            assert (await host.run()).code == OK
+            assert (bmc.runs, host.server.calls) == (["request", "deploy", "deploy"], ["create"])
+            host.configure({**own, "san": "more.example.com"}, destinations=[bmc.entry(program_in(host.folder))])
+            assert (await host.run()).code == OK
+        assert (bmc.runs[3:], host.server.calls) == (["request", "deploy"], ["create", "update"])
+        assert reported(host, "bmc")["served"]["ok"]
+        files = [path.read_text() for path in host.certificates.rglob("*") if path.is_file()]
+        assert "PRIVATE KEY" not in str([files, logs, host.server.reports, host.server.kept])
+        assert [
+            one["certificates"] for one in host.server.reports if one["host"] != "bmc" and "certificates" in one
+        ] == []
+        host.configure()
+        assert "run: acme-manager-client delete" in (await host.run()).problems[0]
+
+
+async def test_a_device_is_asked_for_one_key_however_long_the_ca_takes(host: Host) -> None:
+    async with device(host.folder, "bmc") as bmc:
+        host.configure(
+            {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
+        )
+        runner, host.server.slow = host.runner(), True
+        assert [(await runner.run()).code for _ in range(3)] == [OK] * 3
+        host.server.slow = False
+        assert (await runner.run()).code == OK
+        assert bmc.runs == ["request", "deploy"]
+
+
+async def test_a_device_that_was_replaced_gets_a_certificate_for_a_key_of_its_own_again(host: Host) -> None:
+    async with device(host.folder, "bmc") as bmc:
+        maker = (bmc.folder / "served.pem").read_text()
+        host.configure(
+            {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
+        )
+        assert (await host.run()).code == OK
+        (bmc.folder / "served.pem").write_text(maker)
+        (bmc.folder / "own.key").unlink()
+        host.server.renew_by_itself(NAME)  # with the request that it has, before anybody comes to the device
+        later(host, days=1)
+        assert (await host.run()).code == INCOMPLETE
+        assert host.server.calls == ["create"]  # it may have refused that for another reason
+        later(host, days=3)
+        assert [(await host.run()).code for _ in range(2)] == [INCOMPLETE, OK]
+        assert host.server.kept[NAME].cert in (bmc.folder / "served.pem").read_text()
+        assert bmc.runs == ["request", "deploy", "deploy", "deploy", "request", "deploy"]
+        assert host.server.calls == ["create", "update"]
+
+
+async def test_a_device_keeps_a_newer_certificate_until_a_restored_server_has_another_for_it(host: Host) -> None:
+    async with device(host.folder, "bmc") as bmc:
+        host.configure(
+            {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
+        )
+        await host.run()
+        snapshot = dict(host.server.kept)
+        host.server.renew_by_itself(NAME)
+        await host.run()
+        newer = (bmc.folder / "served.pem").read_text()
+        host.server.kept, host.server.failing = snapshot, True
+        assert (await host.run()).code == INCOMPLETE
+        assert (bmc.folder / "served.pem").read_text() == newer
+        host.server.failing = False
+        assert (await host.run()).code == OK
+        assert host.server.kept[NAME].cert in (bmc.folder / "served.pem").read_text()
+        assert host.server.calls[-1] == "update"
+        calls = len(host.server.calls)
+        assert (await host.run()).code == OK
+        assert len(host.server.calls) == calls
+
+
+async def test_a_certificate_that_is_no_longer_listed_stays_while_a_destination_shows_it(host: Host) -> None:
+    async with device(host.folder, "fw") as fw:
+        stays, maker = {**FW, "domain": "stays.example.com"}, (fw.folder / "served.pem").read_text()
+        for listed, code in ([{**FW, "destinations": ["fw"]}], OK), ([], INCOMPLETE):
+            host.configure(stays, *listed, destinations=[fw.entry(program_in(host.folder))], revoke_on_delete=True)
+            outcome = await host.run()
+            assert outcome.code == code
+        assert "but the destination fw still serves it: deliver another" in outcome.problems[0]
+        assert host.server.calls == ["create", "create"]
+        (fw.folder / "served.pem").write_text(maker)
+        assert (await host.run()).code == OK
+        assert host.server.calls == ["create", "create", "revoke"]
+
+
+async def test_the_old_certificate_is_revoked_only_when_no_destination_has_it(host: Host) -> None:
+    async with device(host.folder, "fw") as fw:
+        configure(host, fw)
+        entry = {**FW, "destinations": ["fw"]}
+        destinations = [fw.entry(program_in(host.folder))]
+        host.configure(entry, destinations=destinations, revoke_on_update=True)
+        await host.run()
+        fw.become("refuses")
+        host.configure({**entry, "san": "more.example.com"}, destinations=destinations, revoke_on_update=True)
+        await host.run()
+        assert host.server.revoked == []
+        fw.become("well")
+        await host.run(forced=True)
+        assert host.server.revoked == ["fw.example.com"]
+
+
+async def test_a_corrected_password_is_tried_at_once_also_by_an_agent_that_was_restarted(host: Host) -> None:
+    async with device(host.folder, "fw") as fw:
+        password = fw.folder / "password"
+        password.write_text("the old one")
+        configure(host, fw)
+        host.clock.at = SystemClock().now()
+        for _ in range(2):
+            assert "no access" in (await host.run()).problems[0]
+        assert fw.runs == ["deploy"]
+        password.write_text("secret of fw")
+        host.clock.at = SystemClock().now()
+        assert (await host.run()).code == OK
+
+
+async def test_a_wrong_password_is_tried_no_more_often_by_a_program_that_can_look(host: Host) -> None:
+    async with device(host.folder, "fw") as fw:
+        configure(host, fw, check="", env={"ACTIONS": "verify", "PASSWORD": "the old one"})
+        for _ in range(3):
+            assert "no access" in (await host.run()).problems[0]
+        assert fw.runs == ["describe", "verify", "deploy"]
+
+
+async def test_a_device_that_never_answers_holds_up_nothing_but_its_own_delivery(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(destinations, "_PATIENCE", 0.0)
+    async with device(host.folder, "fw") as fw, trio.open_nursery() as nursery:
+        fw.become("waits")
+        configure(host, fw)
+        runner = host.runner()
+        runner.keep_open(nursery)
+        for _ in range(3):
+            assert "continue in the background" in (await runner.run()).problems[0]
+        host.server.renew_by_itself(NAME)
+        await runner.run()
+        assert host.server.kept[NAME].cert in host.text("ca/fw.example.com.crt")
+        fw.become("well")
+        with trio.fail_after(PATIENCE):
+            while host.server.kept[NAME].cert not in (fw.folder / "served.pem").read_text():  # noqa: ASYNC110 no event
+                await trio.sleep(0.01)
+        nursery.cancel_scope.cancel()
+
+
+async def test_status_says_what_has_become_of_deliveries(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    async def status() -> str:
+        capsys.readouterr()
+        await Subcommands(runner=host.runner(json=True)).run("status", ())
+        return str(json.loads(capsys.readouterr().out)[0]["delivered"])
+
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
+        one.become("refuses")
+        configure(host, one, two)
+        await host.run()
+        assert await status() == "one: the import was refused; two: due"
+        one.become("well")
+        await host.run(forced=True)
+        assert await status() == "yes"
+
+
+@pytest.mark.parametrize("looks", ["itself", "by its program"])
+async def test_two_certificates_do_not_replace_each_other_for_ever(
+    host: Host, capsys: pytest.CaptureFixture[str], looks: str
+) -> None:
+    mail = {"domain": "mail.example.com", "issuer": "ca"}
+
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
+        more = {} if looks == "itself" else {"check": "", "env": {"ACTIONS": "verify"}}
+        there = [each.entry(program_in(host.folder), **more) for each in (one, two)]
+        host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["one"]}, destinations=there)
+        runner = host.runner()
+        for _ in range(7):
+            delivered, ran = one.runs.count("deploy"), await runner.run()
+            later(host, hours=12)
+        assert one.runs.count("deploy") == delivered <= 5  # which of them comes first in a run is open
+        (problem,) = ran.problems
+        first, second = sorted([NAME, "ca/mail.example.com"], key=lambda it: not problem.startswith(it))
+        assert problem.startswith(
+            f"{first} is not served by one: the destination serves {second} instead, which is also"
+        )
+        capsys.readouterr()
+        with structlog.testing.capture_logs():  # in tests, the warning about the unused destination goes to stdout
+            await Subcommands(runner=host.runner(json=True)).run("status", (first,))
+        assert f"the destination serves {second}" in json.loads(capsys.readouterr().out)[0]["delivered"]
+
+        host.server.renew_by_itself(second)
+        assert (
+            (await runner.run())
+            .problems[0]
+            .startswith(f"{first} is not served by one: the destination serves {second}")
+        )
+        assert one.runs.count("deploy") == delivered + 1
+        host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["two"]}, destinations=there)
+        later(host, days=1)
+        assert [(await runner.run()).code for _ in range(2)] == [OK, OK]
+
+
+async def test_a_device_is_not_given_a_key_that_it_does_not_take(host: Host) -> None:
+    (host.folder / "acme.sh").write_text("")  # which nobody starts
+    env = {"ACMESH_HOME": str(host.folder), "ACMESH_HOOK": "zyxel_gs1900"}
+    host.configure(
+        {**FW, "destinations": ["switch"]}, destinations=[{"name": "switch", "program": "acmesh", "env": env}]
+    )
+    (problem,) = (await host.run()).problems
+    assert "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate" in problem
+
+
+async def test_what_nobody_can_see_is_delivered_once_also_after_the_record_was_lost(host: Host) -> None:
+    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
+        configure(host, one, two, check="")
+        await host.run()
+        (host.certificates / ".acme-manager-client.json").unlink()
+        for _ in range(3):
+            assert (await host.run()).unseen
+            later(host, minutes=5)
+        assert (one.runs.count("deploy"), two.runs.count("deploy")) == (2, 2)
+
+
+async def test_what_nobody_can_see_is_delivered_once_also_on_a_full_disk(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with device(host.folder, "one") as one:
+        configure(host, one, check="")
+        agent = host.runner()
+        with monkeypatch.context() as disk:
+            fill(disk)
+            for _ in range(3):
+                await agent.run()
+                later(host, minutes=5)
+        assert (await agent.run()).unseen
+        assert one.runs.count("deploy") == 1
+
+
+async def test_a_run_that_begins_during_a_delivery_does_not_take_it_for_one_that_was_cut_off(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(destinations, "_PATIENCE", 0.0)
+    async with device(host.folder, "slow") as slow:
+        configure(host, slow, check="")
+        slow.become("waits")
+        runner = host.runner()
+        async with trio.open_nursery() as runner.rounds.nursery:
+            await runner.run()
+            with trio.fail_after(PATIENCE):
+                while not slow.runs:  # noqa: ASYNC110 a program writes that
+                    await trio.sleep(0.01)
+            await runner.run()
+            slow.become("well")
+        runner.rounds.nursery = None
+        later(host, minutes=5)
+        assert (await runner.run()).problems == []
+        assert slow.runs.count("deploy") == 1
+
+
+@pytest.mark.parametrize("meanwhile", ["the agent runs", "the agent is off"])
+async def test_a_device_with_another_address_gets_what_nobody_can_see(host: Host, meanwhile: str) -> None:
+    def started() -> Runner:
+        return attrs.evolve(host.runner(), last_configuration=LastConfiguration(host.folder))
+
+    async with device(host.folder, "old") as old, device(host.folder, "new") as new:
+        configure(host, old, check="")
+        runner = started()
+        await runner.run()
+        runner = started() if meanwhile == "the agent is off" else runner
+        program = program_in(host.folder)
+        host.configure({**FW, "destinations": ["old"]}, destinations=[{**new.entry(program, check=""), "name": "old"}])
+        for _ in range(2):
+            assert (await runner.run()).unseen
+        assert (old.runs.count("deploy"), new.runs.count("deploy")) == (1, 1)

@@ -1,0 +1,288 @@
+"""Installing a version: all files at once, over whatever was there before."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.agent.config.model import CommonSection, Format
+from acme_manager.agent.files.install import (
+    InstallRefused,
+    NewFile,
+    changing,
+    check_together,
+    install,
+    point,
+    remove,
+    roll_back,
+)
+from acme_manager.agent.files.layout import Paths, paths_of
+from acme_manager.agent.files.permissions import Ownership
+from acme_manager.domain.keys import KeyType, key_to_pem, make_key
+
+
+def paths(folder: Path, identity: str = "ca/example.com", *, plain: bool = False) -> Paths:
+    return paths_of(CommonSection(certificate_dir=folder, certificate_plain_files=plain), identity)
+
+
+def files(at: Paths, text: str, *, chain: bool = True) -> list[NewFile]:
+    publics = [at.certificate, at.key, *([at.chain] if chain else [])]
+    return [NewFile(public=public, content=f"{text} {public.suffix}".encode(), mode=0o640) for public in publics]
+
+
+def put(at: Paths, text: str, *, chain: bool = True) -> None:
+    install(at, files(at, text, chain=chain), Ownership(), folder_mode=0o700)
+
+
+def test_the_public_names_show_the_newest_version_with_its_modes(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    for text in ("one", "two", "three"):
+        put(at, text)
+        assert at.certificate.read_text() == f"{text} .crt"
+        assert at.key.read_text() == f"{text} .key"
+    assert at.key.stat().st_mode & 0o777 == 0o640
+    assert at.certificate.is_symlink()
+    assert sorted(one.name for one in at.versions.iterdir()) == ["2", "3", "current"]
+
+
+def test_a_service_whose_settings_lead_to_an_old_version_can_still_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", tmp_path / "etc")
+    at, settings = paths(tmp_path), tmp_path / "etc/nginx.conf"
+    put(at, "one")
+    key = at.key.resolve()
+    settings.parent.mkdir()
+    settings.write_text(f"ssl_certificate_key {key};\n")
+    for text in ("two", "three", "four"):
+        put(at, text)
+    assert key.exists()
+    settings.write_text(f"ssl_certificate_key {at.key};\n")
+    put(at, "five")
+    assert not key.exists()
+
+
+def test_going_back_shows_all_files_of_the_version_before(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one")
+    assert not roll_back(at)
+    put(at, "two")
+    assert roll_back(at)
+    assert (at.certificate.read_text(), at.key.read_text()) == ("one .crt", "one .key")
+    put(at, "three")
+    assert at.key.read_text() == "three .key"
+    assert roll_back(at)
+    assert at.key.read_text() == "one .key"  # not the version that was given up
+
+
+def test_plain_files_become_a_version_to_go_back_to(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    at.certificate.parent.mkdir()
+    at.certificate.write_text("by the Go original")
+    at.key.write_text("its key")
+    at.key.chmod(0o600)
+    put(at, "new")
+    assert at.key.read_text() == "new .key"
+    assert roll_back(at)
+    assert (at.certificate.read_text(), at.key.read_text()) == ("by the Go original", "its key")
+    assert at.key.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_file_that_somebody_put_over_a_link_is_replaced_and_can_be_gone_back_to(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one")
+    at.certificate.unlink()
+    at.certificate.write_text("by hand")
+    put(at, "two")
+    assert at.certificate.read_text() == "two .crt"
+    assert roll_back(at)
+    assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
+
+
+@pytest.mark.parametrize("plain", [False, True], ids=["links", "plain files"])
+@pytest.mark.parametrize("inner_only", [False, True], ids=["all links followed", "only links to folders followed"])
+def test_a_copy_without_its_links_is_renewed_like_the_original(
+    tmp_path: Path, *, plain: bool, inner_only: bool
+) -> None:
+    original, folder = paths(tmp_path / "old", plain=plain), tmp_path / "new"
+    put(original, "one")
+    put(original, "two")
+    shutil.copytree(tmp_path / "old", folder, symlinks=inner_only)
+    at = paths(folder, plain=plain)
+    for marker in (at.current, at.copied):
+        if marker.is_symlink():
+            marker.unlink()
+            shutil.copytree(at.versions / "2", marker)
+    assert at.current.is_dir()
+    assert not at.current.is_symlink()
+    put(at, "three")
+    assert (at.certificate.read_text(), at.key.read_text()) == ("three .crt", "three .key")
+    assert at.certificate.is_symlink() is not plain
+    assert roll_back(at)
+    assert (at.certificate.read_text(), at.key.read_text()) == ("two .crt", "two .key")
+
+
+def test_a_name_that_is_no_longer_needed_goes(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one")
+    put(at, "two", chain=False)
+    assert not at.chain.is_symlink()
+    assert not at.chain.exists()
+
+
+def test_a_certificate_named_like_an_issuer_has_versions_of_its_own(tmp_path: Path) -> None:
+    named, other = paths(tmp_path, "ca"), paths(tmp_path, "ca/example.com")
+    put(named, "named")
+    put(other, "other")
+    put(named, "newer")
+    assert (named.key.read_text(), other.key.read_text()) == ("newer .key", "other .key")
+    remove(named)
+    assert other.key.read_text() == "other .key"
+
+
+def test_only_links_of_ours_are_removed(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one")
+    at.key.unlink()
+    at.key.write_text("by hand")
+    assert remove(at) == [at.certificate, at.chain]
+    assert at.key.read_text() == "by hand"
+    assert not at.versions.exists()
+
+
+def test_a_version_that_can_not_be_written_changes_nothing_and_says_why(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one")
+    with pytest.raises(InstallRefused, match="no-such-user"):
+        install(at, files(at, "two"), Ownership(owner="no-such-user"), folder_mode=0o700)
+    assert at.certificate.read_text() == "one .crt"
+    put(at, "three")
+    assert at.certificate.read_text() == "three .crt"
+
+
+def test_a_name_that_can_not_be_had_changes_nothing_that_is_shown(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one", chain=False)
+    at.chain.mkdir()
+    with pytest.raises(InstallRefused, match="directory"):
+        put(at, "two")
+    assert (at.certificate.read_text(), at.key.read_text()) == ("one .crt", "one .key")
+    at.chain.rmdir()
+    put(at, "three")
+    assert at.chain.read_text() == "three .crt"
+
+
+def test_a_file_that_is_a_mount_says_which_setting_helps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(link: Path, _target: str) -> None:
+        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(link))
+
+    monkeypatch.setattr("acme_manager.agent.files.install.point", refuse)
+    with pytest.raises(InstallRefused, match=r"busy .*certificate_plain_files: true"):
+        put(paths(tmp_path), "one")
+
+
+def test_folders_have_the_mode_that_is_asked_for(tmp_path: Path) -> None:
+    at = paths(tmp_path / "certificates")
+    before = os.umask(0o077)
+    try:
+        install(at, files(at, "one"), Ownership(), folder_mode=0o755)
+    finally:
+        os.umask(before)
+    folders = [at.certificate.parent.parent, at.certificate.parent, at.current.resolve()]
+    assert {one.stat().st_mode & 0o777 for one in folders} == {0o755}
+
+
+def test_files_stay_readable_for_services_that_do_not_run_as_root(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    with changing(at, folder_mode=0o700):
+        pass
+    put(at, "one")
+    below = [at.store, at.versions.parent, at.versions]
+    assert {one.stat().st_mode & 0o777 for one in below} == {0o711}
+    for one in below:
+        one.chmod(0o700)  # as an earlier version of the agent left them
+    put(at, "two")
+    assert {one.stat().st_mode & 0o777 for one in below} == {0o711}
+
+
+def test_a_key_that_is_stored_first_creates_the_folder_with_the_mode_that_is_asked_for(tmp_path: Path) -> None:
+    at = paths(tmp_path / "certificates")
+    with changing(at, folder_mode=0o750):
+        pass
+    assert at.store.parent.stat().st_mode & 0o777 == 0o750
+
+
+def test_what_was_cut_short_is_cleared_away(tmp_path: Path) -> None:
+    at = paths(tmp_path)
+    put(at, "one")
+    (at.versions / ".new-2").mkdir()
+    (at.versions / ".new-2" / "example.com.key").write_text("half")
+    put(at, "two")
+    assert not (at.versions / ".new-2").exists()
+
+
+def _signed(subject: str, key: ec.EllipticCurvePrivateKey, issuer: str, by: ec.EllipticCurvePrivateKey) -> str:
+    now = datetime(2026, 11, 24, tzinfo=UTC)
+    built = x509.CertificateBuilder(
+        subject_name=x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, subject)]),
+        issuer_name=x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, issuer)]),
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=now,
+        not_valid_after=now + timedelta(days=9),
+    )
+    return built.sign(by, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
+
+
+def test_key_certificate_and_chain_must_belong_together() -> None:
+    leaf_key, ca_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    leaf, ca = _signed("leaf", leaf_key, "ca", ca_key), _signed("ca", ca_key, "ca", ca_key)
+    key = key_to_pem(leaf_key)
+    check_together(leaf, ca, key)
+    check_together(leaf + ca, "", key)
+    check_together(leaf + ca, ca, key)
+    check_together(leaf, ca + _signed("another ca", leaf_key, "root", ca_key), key)  # as CAs do that change theirs
+    with pytest.raises(InstallRefused, match="does not match the key"):
+        check_together(leaf, ca, key_to_pem(make_key(KeyType.EC256)))
+    with pytest.raises(InstallRefused, match="not signed by"):
+        check_together(leaf, _signed("ca", leaf_key, "ca", leaf_key), key)
+    with pytest.raises(InstallRefused, match="can't be read"):
+        check_together(leaf, ca, "no key")
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_agents_that_install_at_the_same_time_take_turns(tmp_path: Path, plain: bool) -> None:
+    at = paths_of(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
+    with ThreadPoolExecutor(4) as agents:
+        list(agents.map(partial(put, at), "abcdefgh"))
+    assert at.certificate.read_text()[0] == at.key.read_text()[0] == at.chain.read_text()[0]
+    assert len([one for one in at.versions.iterdir() if one.name.isdecimal()]) == 2
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_other_formats_that_somebody_made_stay(tmp_path: Path, plain: bool) -> None:
+    at = paths_of(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")
+    by_hand = [at.formats[Format.PKCS12], at.formats[Format.COMBINED]]
+    at.certificate.parent.mkdir()
+    at.certificate.write_text("by the Go original")
+    for path in by_hand:
+        path.write_text("by a script")
+    put(at, "one")
+    if plain:
+        point(at.copied, 0)  # as if it had been interrupted
+    put(at, "two")
+    assert at.certificate.read_text() == "two .crt"
+    assert {path.read_text() for path in by_hand} == {"by a script"}
+    remove(at)
+    assert {path.read_text() for path in by_hand} == {"by a script"}

@@ -1,0 +1,220 @@
+"""Owner, group, mode and ACL: what people set by hand stays, what the configuration asks for is put right."""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from acme_manager.agent.files.layout import RECORD
+from acme_manager.agent.files.permissions import read_rights
+from acme_manager.agent.run import INCOMPLETE, OK
+from tests.unit.agent.earlier import FOLDER, move_in
+from tests.unit.agent.files.openness import open_folder
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host", "open_folder"]
+
+WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined", "pkcs12", "der"]}
+NAME = "ca/www.example.com"
+GUEST = 4711  # a user that no host has
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+
+
+def public(host: Host, name: str = NAME) -> dict[str, Path]:
+    folder, stem = (host.certificates / name).parent, name.rpartition("/")[2]
+    return {one.name.removeprefix(stem): one for one in sorted(folder.iterdir()) if one.name.startswith(stem)}
+
+
+def rights(host: Host) -> dict[str, Any]:
+    return {end: read_rights(one) for end, one in public(host).items()}
+
+
+def let_in(path: Path, *, user: int = GUEST, may: int = 4, kind: str = "access") -> None:
+    """As `setfacl -m u:USER:…` does, or with `-d` if the kind is `default`."""
+    mode, nobody = path.stat().st_mode, 2**32 - 1
+    owner, group, others = (mode >> shift & 7 for shift in (6, 3, 0))
+    entries = [(1, owner, nobody), (2, may, user), (4, group, nobody), (16, may | group, nobody), (32, others, nobody)]
+    packed = b"".join(struct.pack("<HHI", *one) for one in entries)
+    try:
+        os.setxattr(path, f"system.posix_acl_{kind}", struct.pack("<I", 2) + packed)
+    except OSError:
+        pytest.skip("this file system has no ACLs")
+
+
+def changed_at(folder: Path) -> dict[Path, int]:
+    """When the files of certificates and their folders have changed; the agent may add to its record."""
+    return {path: path.lstat().st_ctime_ns for path in folder.rglob("*") if path.name != RECORD}
+
+
+def write_plain(host: Host) -> None:
+    """As another program does it: files where the agent has links."""
+    for path in public(host).values():
+        content = path.read_bytes()
+        path.unlink()
+        path.write_bytes(content)
+    for left in sorted((host.certificates / ".acme-manager").rglob("*"), reverse=True):
+        left.rmdir() if left.is_dir() and not left.is_symlink() else left.unlink()
+
+
+@pytest.mark.parametrize("before", ["links", "plain files"])
+async def test_what_was_set_by_hand_survives_renewals(host: Host, before: str) -> None:
+    host.configure(WWW)
+    await host.run()
+    if before == "plain files":
+        write_plain(host)
+    for number, path in enumerate(public(host).values()):
+        path.chmod(0o640 + number % 5)
+        let_in(path)
+        if os.geteuid() == 0:
+            os.chown(path, 1000 + number, 2000 + number)
+    folders = [host.certificates, host.certificates / "ca"]
+    for folder in folders:
+        folder.chmod(0o2751)
+    seen = rights(host)
+    assert len(seen) == 6
+    for _ in range(2):
+        host.server.renew_by_itself(NAME)
+        assert [one.step.action for one in (await host.run()).done] == ["fetch"]
+        assert [one.step.action for one in (await host.run()).done] == ["keep"]
+        assert rights(host) == seen
+    assert {folder.stat().st_mode & 0o7777 for folder in folders} == {0o2751}
+
+
+@as_root
+async def test_only_what_the_configuration_asks_for_is_put_right(host: Host) -> None:
+    host.configure(WWW)
+    await host.run()
+    key, certificate = public(host)[".key"], public(host)[".crt"]
+    for path in (key, certificate):
+        os.chown(path, GUEST, GUEST)
+        path.chmod(0o660)
+        let_in(path)
+    host.configure({**WWW, "group": "1234"}, certificate_keyfile_perm=0o400)
+    assert [one.step.action for one in (await host.run()).done] == ["repair"]
+    assert [one.step.action for one in (await host.run()).done] == ["keep"]
+    found = read_rights(key)
+    assert (found.uid, found.gid, found.mode) == (GUEST, 1234, 0o400)
+    assert found.let_pass(GUEST, ()) is False
+    assert len(found.acl) == len(read_rights(certificate).acl) > 0
+    assert read_rights(certificate).mode == 0o660
+
+
+async def test_a_mode_holds_for_owner_group_and_others_not_for_whom_an_acl_lets_in(host: Host) -> None:
+    host.configure(WWW, certificate_keyfile_perm=0o600)
+    await host.run()
+    key = public(host)[".key"]
+    let_in(key)
+    assert key.stat().st_mode & 0o777 == 0o640  # as `ls` shows it
+    assert [one.step.action for one in (await host.run()).done] == ["keep"]
+
+
+@as_root
+async def test_a_new_file_has_the_group_of_a_folder_that_hands_it_on(host: Host) -> None:
+    host.configure()
+    await host.run()
+    (host.certificates / "ca").mkdir(parents=True)
+    os.chown(host.certificates / "ca", 0, GUEST)
+    (host.certificates / "ca").chmod(0o2750)
+    host.configure(WWW)
+    await host.run()
+    assert {one.gid for one in rights(host).values()} == {GUEST}
+
+
+async def test_a_folder_of_format_version_1_stays_as_it_is_and_goes_on_working(host: Host) -> None:
+    move_in(host)
+    before = changed_at(host.certificates)
+    outcome = await host.run()
+    assert (outcome.code, {one.step.action for one in outcome.done}) == (OK, {"keep"})
+    assert changed_at(host.certificates) == before
+    old = host.text(f"{NAME}.crt")
+    host.server.renew_by_itself(NAME)
+    assert (await host.run()).code == OK
+    assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert != old
+    assert host.text(f"{NAME}.key") == FOLDER["files"][f".acme-manager/{NAME}.d/2/www.example.com.key"]["text"]
+    assert {end: one.mode for end, one in rights(host).items()} == {
+        ".ca.crt": 0o644, ".crt": 0o644, ".key": 0o600, ".combined.pem": 0o600, ".jks": 0o600, ".p12": 0o600
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o640])
+async def test_a_configured_mode_holds_where_files_inherit_an_acl(host: Host, mode: int) -> None:
+    host.certificates.mkdir(mode=0o700)
+    let_in(host.certificates, kind="default")
+    host.configure(WWW, certificate_keyfile_perm=mode)
+    assert (await host.run()).code == OK
+    assert read_rights(public(host)[".key"]).mode == mode
+    assert [one.step.action for one in (await host.run()).done] == ["keep"]
+
+
+@pytest.fixture
+def as_anybody(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel lets only root give files away."""
+
+    def fchown(file: int, uid: int, gid: int) -> None:
+        there = os.fstat(file)
+        if uid not in {-1, there.st_uid} or gid not in {-1, there.st_gid}:
+            raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(os, "fchown", fchown)
+
+
+def can_read(path: Path, *, user: int = 1, group: int = 1) -> bool:
+    argv = ["setpriv", f"--reuid={user}", f"--regid={group}", "--clear-groups", "head", "-c1", str(path)]
+    return not subprocess.run(argv, capture_output=True, check=False).returncode
+
+
+@as_root
+@pytest.mark.usefixtures("as_anybody")
+@pytest.mark.parametrize("plain", [False, True])
+@pytest.mark.parametrize("mode", [None, 0o640])
+async def test_without_root_services_still_read_what_they_were_given(
+    host: Host, open_folder: Path, mode: int | None, plain: bool
+) -> None:
+    host.folder = open_folder
+    common = {"certificate_dir_perm": 0o711, "certificate_plain_files": plain, "certificate_keyfile_perm": mode}
+    host.configure(WWW, **{key: value for key, value in common.items() if value is not None})
+    await host.run()
+    files = [path for path in public(host).values() if path.name != "www.example.com.der"]
+    for path in files:
+        os.chown(path, GUEST, GUEST)
+        path.chmod(0o640)
+    for _ in range(2):
+        host.server.renew_by_itself(NAME)
+        assert [one.step.action for one in (await host.run()).done] == ["fetch"]
+        assert [one.step.action for one in (await host.run()).done] == ["keep"]
+        for path in files:
+            assert can_read(path, user=GUEST)
+            assert can_read(path, group=GUEST)
+            assert not can_read(path)
+
+
+@as_root
+@pytest.mark.usefixtures("as_anybody")
+@pytest.mark.parametrize("plain", [False, True])
+async def test_a_renewal_that_would_shut_a_service_out_is_reported_instead(
+    host: Host, monkeypatch: pytest.MonkeyPatch, plain: bool
+) -> None:
+    host.configure(WWW, certificate_plain_files=plain)
+    await host.run()
+    key, before = public(host)[".key"], host.text(f"{NAME}.crt")
+    os.chown(key, -1, GUEST)
+    key.chmod(0o640)
+
+    def setxattr(*_: object) -> None:
+        raise OSError(errno.ENOTSUP, "Operation not supported")
+
+    monkeypatch.setattr(os, "setxattr", setxattr)
+    host.server.renew_by_itself(NAME)
+    outcome = await host.run()
+    if plain:  # the same file is written again
+        assert (outcome.code, key.stat().st_gid) == (OK, GUEST)
+    else:
+        assert outcome.code == INCOMPLETE
+        assert f"{key}: the file's owner or group would lose read access" in outcome.problems[0]
+        assert host.text(f"{NAME}.crt") == before

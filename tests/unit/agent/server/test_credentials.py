@@ -1,0 +1,274 @@
+"""How servers are reached: which token, which URLs, which TLS."""
+
+from __future__ import annotations
+
+import ssl
+import traceback
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import trio
+import trustme
+
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.server.client import Access, why_none
+from acme_manager.agent.server.credentials import CREDENTIAL, access
+from acme_manager.api.tls import Tls
+from acme_manager.config.model import Flags, TlsConfig
+from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.domain.token import bearer_value
+from acme_manager.errors import ConfigInvalid
+from acme_manager.net.errors import NEEDS_CERTIFICATE
+from acme_manager.net.pool import Connections
+from tests.parts.program import LOOPBACK
+from tests.parts.tls import authority, client_context, server_files
+from tests.unit.api.served import Recorder, serving
+from tests.unit.domain.test_sanitize import DAMAGE, SECRET
+
+TOKEN = bearer_value("id", "secret")
+
+
+def read(environ: dict[str, str] | None = None, **flags: Any) -> Access:
+    return access(ClientFlags(**flags), environ or {})
+
+
+def test_the_first_token_that_is_there_counts(tmp_path: Path) -> None:
+    variable, systemd, file, flag = (bearer_value("id", source) for source in ("variable", "systemd", "file", "flag"))
+    (tmp_path / CREDENTIAL).write_text(f"{systemd}\n")
+    (tmp_path / "file").write_text(f"{file}\n")
+    environ = {"ACME_MANAGER_TOKEN": variable}
+    assert read(environ).token == variable
+    environ["CREDENTIALS_DIRECTORY"] = str(tmp_path)
+    assert read(environ).token == systemd
+    named = str(tmp_path / "file")
+    assert read(environ, token_file=named).token == file
+    assert read(environ, token_file=named, manager_token=flag).token == flag
+    assert flag not in repr(read(manager_token=flag))
+
+
+def from_everywhere(folder: Path, content: bytes) -> list[tuple[dict[str, str], dict[str, str]]]:
+    """Variables and flags with the same token: in a file, as systemd's credential, in a variable, in a flag."""
+    (folder / CREDENTIAL).write_bytes(content)
+    ways: list[tuple[dict[str, str], dict[str, str]]] = [
+        ({}, {"token_file": str(folder / CREDENTIAL)}),
+        ({"CREDENTIALS_DIRECTORY": str(folder)}, {}),
+    ]
+    if not content.startswith((b"\xff\xfe", b"\0")):
+        text = content.decode(errors="surrogateescape")
+        ways += [({"ACME_MANAGER_TOKEN": text}, {}), ({}, {"manager_token": text})]
+    return ways
+
+
+@pytest.mark.parametrize(
+    "content",
+    [*(text.encode() for text in DAMAGE.values()), f"{SECRET}\r\n".encode("utf-16")],
+    ids=[*DAMAGE, "UTF-16"],
+)
+def test_a_damaged_token_works_like_a_clean_one(tmp_path: Path, content: bytes) -> None:
+    for environ, flags in from_everywhere(tmp_path, content):
+        assert read(environ, **flags).token == SECRET
+
+
+@pytest.mark.parametrize(
+    ("content", "what"),
+    [
+        (f"{SECRET}\n{SECRET}\n".encode(), "more than one token"),
+        (f"{SECRET[:50]}…".encode(), r"the character U\+2026"),
+        (b"-----BEGIN PRIVATE KEY-----\nsecret\n-----END PRIVATE KEY-----\n", r"the character U\+002D"),
+        (f"ACME_MANAGER_URL=https://x/api/v1\nACME_MANAGER_TOKEN={SECRET}\n".encode(), r"the character U\+003A"),
+        (b"secret\xe4", r"not a text file|the character U\+DCE4"),
+        (b"\0secret", r"the character U\+0000"),
+    ],
+)
+def test_what_is_no_token_is_described_and_never_quoted(tmp_path: Path, content: bytes, what: str) -> None:
+    for environ, flags in from_everywhere(tmp_path, content):
+        with pytest.raises(ConfigInvalid, match=what) as caught:
+            read(environ, **flags)
+        told = "".join(traceback.format_exception(caught.value))
+        assert "secret" not in told
+        assert SECRET[:8] not in told
+
+
+def test_whether_another_text_is_a_token_is_up_to_the_server() -> None:
+    assert read({"ACME_MANAGER_TOKEN": " the-token "}).token == "the-token"
+
+
+def test_a_proxy_that_can_not_be_used_is_told_if_no_server_is_reached_without_it() -> None:
+    environ = {"ALL_PROXY": "socks5://127.0.0.1:1080"}
+    behind, here = "https://acme.test/api/v1", "http://localhost:8989/api/v1"
+    for url in (here, f"{behind},{here}"):
+        assert here in read(environ, manager_token=TOKEN, manager_url=url).urls
+    with pytest.raises(ConfigInvalid, match="ALL_PROXY") as caught:
+        read(environ, manager_token=TOKEN, manager_url=behind)
+    assert [one.where for one in caught.value.complaints] == ["ALL_PROXY"]
+
+
+def test_the_variable_counts_only_while_the_flag_has_its_default() -> None:
+    environ = {"ACME_MANAGER_URL": "https://b/api/v1"}
+    assert read(environ, manager_token=TOKEN).urls == ("https://b/api/v1",)
+    given = read(environ, manager_token=TOKEN, manager_url="https://c/api/v1, http://d:1/api/v1/")
+    assert given.urls == ("https://c/api/v1", "http://d:1/api/v1")
+
+
+def test_only_who_asks_for_it_talks_to_any_server() -> None:
+    for skip, mode in ((False, ssl.CERT_REQUIRED), (True, ssl.CERT_NONE)):
+        tls = read(manager_token=TOKEN, tls_skip_verify=skip, client_cert_file="/nowhere" if skip else "").tls
+        assert tls is not None
+        assert tls.verify_mode == mode
+
+
+def test_a_tls_context_serves_until_one_of_its_files_has_changed(tmp_path: Path) -> None:
+    files = server_files(tmp_path)
+    given = {"tls_ca_file": files.ca, "client_cert_file": files.chain, "client_key_file": files.key}
+    flags = {"manager_token": TOKEN, **{name: str(file) for name, file in given.items()}}
+    seen = [read(**flags).tls, read(**flags).tls]
+    for file in given.values():
+        new = tmp_path / "new"
+        new.write_bytes(file.read_bytes())
+        new.replace(file)
+        seen.append(read(**flags).tls)
+    assert seen[0] is seen[1]
+    assert len({id(one) for one in seen}) == 4
+
+
+@pytest.mark.parametrize(
+    ("flags", "where"),
+    [
+        ({"manager_token": ""}, "-client.token-file"),
+        ({"token_file": "/nowhere"}, "-client.token-file"),
+        ({"manager_url": "ftp://x/api/v1"}, "-client.manager-url"),
+        ({"manager_url": ","}, "-client.manager-url"),
+        ({"manager_url": "https://x"}, "-client.manager-url"),
+        ({"manager_url": "https://x/api/v1?token=hush"}, "-client.manager-url"),
+        ({"tls_ca_file": "/nowhere"}, "-client.tls-ca-file"),
+        ({"client_cert_file": "/nowhere"}, "-client.tls-cert-file"),
+        ({"client_cert_file": "/nowhere", "client_key_file": "/nowhere"}, "-client.tls-cert-file"),
+    ],
+)
+def test_what_can_t_be_used_is_said_with_the_flag(flags: dict[str, Any], where: str) -> None:
+    given = flags if "token_file" in flags else {"manager_token": TOKEN, **flags}
+    with pytest.raises(ConfigInvalid) as caught:
+        read(**given)
+    assert [one.where for one in caught.value.complaints] == [where]
+    assert "hush" not in str(caught.value)
+
+
+def test_a_variable_that_can_t_be_used_is_named() -> None:
+    with pytest.raises(ConfigInvalid, match="ACME_MANAGER_URL: must end with /api/v1"):
+        read({"ACME_MANAGER_URL": "https://x"}, manager_token=TOKEN)
+
+
+async def ask(url: str, pins: str) -> int:
+    """The status of an answer, for an agent that knows the server by its key."""
+    found = read(manager_token=TOKEN, manager_url=f"{url}/api/v1", tls_pinned_key=pins)
+    assert found.tls is not None
+    wire = Connections(found.tls, {}, most=1, idle=1)
+    async with httpx.AsyncClient(transport=wire) as client:
+        return (await client.get(f"{url}/health")).status_code
+
+
+async def test_a_server_is_known_by_its_key_whatever_its_certificate_says() -> None:
+    settings = TlsConfig(secret=bytes(32))
+    pin, other = ServerIdentity(bytes(32)).pin, ServerIdentity(bytes(31)).pin
+    recorder = Recorder()
+    async with serving(recorder.app, tls=Tls(Flags(), settings, ["elsewhere"])) as server:
+        for right in (pin, f'"{pin}"', pin.removeprefix("sha256//"), f"{other};{pin}", f"{pin}, {other}"):
+            assert await ask(server.url, right) == 200
+        asked = len(recorder.scopes)
+        with pytest.raises(httpx.ConnectError) as caught:
+            await ask(server.url, other)
+        assert f"the server's key is {pin}, which is not the pinned key" in str(caught.value)
+        assert "-client.tls-pinned-key" in why_none(server.url, caught.value)
+        assert len(recorder.scopes) == asked
+
+
+@pytest.mark.parametrize(
+    ("ca", "names", "valid", "said"),
+    [
+        (
+            authority(),
+            LOOPBACK,
+            (2001, 2002),
+            "(certificate has expired); the certificate must be replaced, unless this host's clock is wrong",
+        ),
+        (
+            authority(),
+            LOOPBACK,
+            (2101, 2102),
+            "(certificate is not yet valid); the certificate must be replaced, unless this host's clock is wrong",
+        ),
+        (authority(), "elsewhere.test", (2001, 2101), "set -client.manager-url to a host name"),
+        (trustme.CA(), LOOPBACK, (2001, 2101), "otherwise set -client.tls-ca-file to a file with"),
+    ],
+)
+async def test_a_certificate_that_is_not_trusted_comes_with_what_helps(
+    ca: trustme.CA, names: str, valid: tuple[int, int], said: str
+) -> None:
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    begin, end = (datetime(year, 1, 1, tzinfo=UTC) for year in valid)
+    ca.issue_cert(names, not_before=begin, not_after=end).configure_cert(context)
+
+    async def greet(client: trio.SSLStream[trio.SocketStream]) -> None:
+        with suppress(trio.BrokenResourceError):
+            await client.do_handshake()
+
+    async with trio.open_nursery() as nursery:
+        serve = partial(trio.serve_ssl_over_tcp, ssl_context=context, host=LOOPBACK)
+        listeners = await nursery.start(serve, greet, 0)
+        port = listeners[0].transport_listener.socket.getsockname()[1]
+        wire = Connections(client_context(), {}, most=1, idle=1)
+        async with httpx.AsyncClient(transport=wire) as client:
+            with pytest.raises(httpx.ConnectError) as caught:
+                await client.get(f"https://{LOOPBACK}:{port}")
+        assert said in why_none("the server", caught.value)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ({"tls_pinned_key": "sha256//abc"}, "must be sha256// followed by a SHA-256 hash"),
+        (
+            {"tls_pinned_key": ServerIdentity(bytes(32)).pin, "manager_url": "http://x/api/v1"},
+            "needs a server URL",
+        ),
+    ],
+)
+def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], said: str) -> None:
+    with pytest.raises(ConfigInvalid, match=said) as caught:
+        read(**{"manager_token": TOKEN, "manager_url": "https://x/api/v1", **flags})
+    assert [one.where for one in caught.value.complaints] == ["-client.tls-pinned-key"]
+
+
+def test_the_unit_s_file_is_read_each_time_and_an_agent_that_may_not_read_it_has_a_copy(tmp_path: Path) -> None:
+    copied, file = bearer_value("id", "copied"), tmp_path / "token"
+    (tmp_path / CREDENTIAL).write_text(copied)
+    environ = {"CREDENTIALS_DIRECTORY": str(tmp_path)}
+    assert read(environ, token_file=str(file)).token == copied
+    file.touch()
+    assert read(environ, token_file=str(file)).token == copied
+    for secret in ("one", "two"):
+        file.write_text(bearer_value("id", secret))
+        assert read(environ, token_file=str(file)).token == bearer_value("id", secret)
+    with pytest.raises(ConfigInvalid, match="can't be read"):
+        read(token_file="/nowhere")
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"for_setup": True}, "set -client.tls-cert-file and -client.tls-key-file for `setup`, and run it again"),
+        (
+            {"client_certificate_file": "/host.crt"},
+            "client certificate /host.crt. Append the intermediate certificates",
+        ),
+    ],
+)
+def test_advice_about_a_client_certificate_depends_on_what_is_set(settings, advice):
+    way = Access(urls=("https://acme.test/api/v1",), token="token", **settings)
+    assert advice in why_none("the server", httpx.ReadError(NEEDS_CERTIFICATE), way)

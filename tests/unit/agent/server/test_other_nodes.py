@@ -1,0 +1,69 @@
+"""The addresses that a server tells of its nodes: whom an agent believes, and for how long."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import httpx
+import pytest
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.server.client import Access, Manager
+from acme_manager.agent.server.credentials import note_nodes, with_others
+
+ONCE = CommonSection(http_client_retry_max=0)
+A, B, C = (f"https://{name}.test:8989/api/v1" for name in "abc")
+
+
+async def visit(folder: Path, url: str = A, told: str | None = "", *, verified: bool = True) -> tuple[str, ...]:
+    """Return what an agent with this address knows after a run; `told` is what the server says."""
+    headers = {} if told is None else {"Cluster-Nodes": told}
+    server = httpx.MockTransport(lambda _: httpx.Response(200, json=[], headers=headers))
+    async with httpx.AsyncClient(transport=server) as client:
+        manager = Manager(
+            Access(urls=with_others(folder, (url,)), token="", verified=verified),
+            ONCE,
+            client,
+        )
+        await manager.certificates()
+    note_nodes(folder, manager)
+    return with_others(folder, (url,))
+
+
+async def test_an_agent_knows_all_nodes_from_its_first_run_on_and_forgets_those_that_are_gone(tmp_path: Path) -> None:
+    folder = tmp_path / "certificates"
+    assert await visit(folder, told="https://a.test:8989,https://b.test:8989") == (A, B)
+    assert await visit(folder, told=None) == (A, B), "an older server says nothing"
+    assert await visit(folder, told="https://c.test:8989") == (A, C)
+    assert with_others(folder, (B,)) == (B,), "somebody has configured another server"
+    assert await visit(folder, told="") == (A,), "there is a load balancer now"
+
+
+@pytest.mark.parametrize(
+    ("url", "told", "verified"),
+    [
+        (A, "https://b.test:8989", False),
+        ("http://a.test:8989/api/v1", "https://b.test:8989", True),
+        (A, "http://b.test:8989", True),
+    ],
+)
+async def test_who_is_not_known_by_tls_sends_an_agent_nowhere(
+    url: str, told: str, verified: bool, tmp_path: Path
+) -> None:
+    assert await visit(tmp_path, url, told, verified=verified) == (url,)
+
+
+async def test_every_server_is_asked_even_if_there_are_more_than_attempts(tmp_path: Path) -> None:
+    def answer(request: httpx.Request) -> httpx.Response:
+        if request.url.host != "c.test":
+            raise httpx.ConnectError("it is off")
+        return httpx.Response(200, json=[])
+
+    async with httpx.AsyncClient(transport=httpx.MockTransport(answer)) as client:
+        assert await Manager(Access(urls=(A, B, C), token=""), ONCE, client).certificates() == []
+
+
+@pytest.mark.parametrize("text", ["", "{}", "[]", '{"of": 1, "nodes": [1]}', f'{{"of": "{A}", "nodes": ["x"]}}'])
+def test_what_can_not_be_read_counts_as_nothing(text: str, tmp_path: Path) -> None:
+    (tmp_path / ".acme-manager-client.nodes").write_text(text)
+    assert with_others(tmp_path, (A,)) == (A,)

@@ -1,0 +1,165 @@
+"""The record on disk: several agents change it, a full disk refuses it, and the first release has written it."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.state.model import Delivery, KnownCertificate, read_record
+from acme_manager.agent.state.state_file import locked, open_state_file, reported
+from acme_manager.domain.certificate import Certificate
+from tests.parts.program import PATIENCE
+from tests.unit.agent.earlier import FOLDER, move_in
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
+NAME = "ca/www.example.com"
+RECORD = ".acme-manager-client.json"
+
+
+async def test_agents_with_one_folder_do_not_overwrite_what_the_others_note(tmp_path: Path) -> None:
+    common = CommonSection(certificate_dir=tmp_path)
+    agents = [await open_state_file(common) for _ in range(4)]
+
+    async def take_notes(number: int) -> None:
+        for each in range(5):
+            name = f"{number}-{each}"
+            await agents[number].note(name, KnownCertificate(issuer="ca", domain=name))
+            await agents[number].change(lambda notes, name=name: notes.with_deliveries({name: Delivery()}))
+        await agents[number].note(f"{number}-0", None)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(4):
+            nursery.start_soon(take_notes, number)
+    notes = await open_state_file(common)
+    assert sorted(notes.record) == [f"{number}-{each}" for number in range(4) for each in range(1, 5)]
+    assert len(notes.notes.deliveries) == 20
+
+
+async def test_what_was_requested_here_is_claimed_and_keeps_what_is_known_of_it(tmp_path: Path) -> None:
+    common = CommonSection(certificate_dir=tmp_path / "new", certificate_dir_perm=0o750)
+    for state_file in (await open_state_file(common), await open_state_file(CommonSection())):  # one has no folder
+        await state_file.claim("web", Certificate(issuer="ca", domain="a", name="web"))
+        await state_file.amend("web", fingerprint="f")
+        written = (tmp_path / "new" / RECORD).stat()
+        await state_file.claim("web", Certificate(issuer="other", domain="a", name="web"))
+        assert (tmp_path / "new" / RECORD).stat() == written  # nothing has changed
+        web = KnownCertificate(issuer="ca", domain="a", name="web", ours=True, fingerprint="f")
+        assert (await open_state_file(common)).record == state_file.record == {"web": web}
+    assert (tmp_path / "new").stat().st_mode & 0o777 == 0o750
+
+
+async def test_a_record_that_can_not_be_read_is_moved_aside_and_one_that_can_not_be_written_is_a_problem(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / RECORD).write_text("{")
+    with capture_logs() as logs:
+        assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).record == {}
+    aside = tmp_path / f"{RECORD}.unreadable"
+    assert [(one["moved_to"], aside.read_text()) for one in logs if one["err"]] == [(str(aside), "{")]
+    problems: list[str] = []
+    with reported(problems):
+        raise OSError("disk full")
+    assert problems == ["the agent's state file can't be written: disk full"]
+
+
+async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    state_file, entry = (
+        await open_state_file(CommonSection(certificate_dir=tmp_path)),
+        KnownCertificate(issuer="ca", domain="a"),
+    )
+    with locked(tmp_path), monkeypatch.context() as hasty:
+        hasty.setattr("acme_manager.agent.files.folders._PATIENCE", 0.05)
+        with pytest.raises(TimeoutError, match=f"another agent process keeps the directory locked: '{tmp_path}'"):
+            await state_file.note("a", entry)
+    assert state_file.record == {}
+    release = threading.Event()
+
+    def hold() -> None:
+        with locked(tmp_path):
+            held.set()
+            release.wait(PATIENCE)
+
+    held = threading.Event()
+    holder = threading.Thread(target=hold)
+    holder.start()
+    held.wait(PATIENCE)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(state_file.note, "a", entry)
+        await trio.testing.wait_all_tasks_blocked()
+        assert not (tmp_path / RECORD).exists()
+        release.set()
+    holder.join()
+    assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).record == {"a": entry}
+
+
+@pytest.mark.parametrize("first", [True, False], ids=["first run", "renewal"])
+async def test_a_full_disk_is_told_with_the_file_and_the_exit_code_of_failed_steps(
+    host: Host, monkeypatch: pytest.MonkeyPatch, first: bool
+) -> None:
+    told = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {told}")
+    if not first:
+        await host.run()
+        told.unlink()
+        host.server.renew_by_itself(NAME)
+
+    def full(_: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as disk:
+        disk.setattr(os, "fsync", full)
+        outcome = await host.run()
+    assert outcome.code == INCOMPLETE
+    assert all(f"{host.certificates}/" in problem for problem in outcome.problems)
+    assert not told.exists()
+    assert (await host.run()).code == OK
+    assert told.exists()
+    assert host.server.calls == ["create"]
+
+
+async def test_in_a_folder_of_the_first_release_a_certificate_is_deleted_like_in_any_other(host: Host) -> None:
+    move_in(host)
+    assert (await host.run()).code == OK
+    assert host.server.calls == []
+    configure_the_last(host)
+    assert (await host.run()).code == OK
+    assert list(host.server.kept) == ["shop"]
+    assert not (host.certificates / f"{NAME}.crt").exists()
+
+
+async def test_the_first_release_may_use_the_folder_in_between(host: Host) -> None:
+    move_in(host)
+    released = json.loads(host.text(RECORD))
+    await host.run()
+    (host.certificates / RECORD).write_text(as_written_by(released, host.text(RECORD)))
+    configure_the_last(host)
+    assert (await host.run()).code == OK
+    assert list(host.server.kept) == ["shop"]
+    notes = read_record(host.text(RECORD))
+    assert [one.certificates for one in notes.configurations.values()] == [{"shop"}]
+
+
+def configure_the_last(host: Host) -> None:
+    host.configure(FOLDER["certificates"][-1], **FOLDER["common"])
+
+
+def as_written_by(release: dict[str, Any], text: str) -> str:
+    """A record without what a release does not know, given one of its own."""
+    fields = next(iter(release["certificates"].values()))
+    document = {name: value for name, value in json.loads(text).items() if name in release}
+    for identity, entry in document["certificates"].items():
+        document["certificates"][identity] = {name: value for name, value in entry.items() if name in fields}
+    return json.dumps(document)

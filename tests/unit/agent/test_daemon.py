@@ -1,0 +1,279 @@
+"""The service: what wakes it, how long it waits, how it ends."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import AsyncIterator
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import Mock
+
+import attrs
+import pytest
+import trio
+from msgspec.structs import replace
+
+from acme_manager.agent import daemon as client_agent
+from acme_manager.agent.daemon import Agent, serve
+from acme_manager.agent.files.layout import RECORD
+from acme_manager.agent.run import INCOMPLETE, OK, Runner, RunResult
+from acme_manager.domain.certificate import quoted
+from acme_manager.errors import ConfigInvalid
+from acme_manager.sandbox.run import become_subreaper
+from acme_manager.util.systemd import Systemd
+from tests.parts.program import PATIENCE
+from tests.unit.agent.world import Host, host
+from tests.unit.util.test_systemd import Manager
+
+__all__ = ["host"]
+
+WWW = {"domain": "www.example.com", "issuer": "ca"}
+
+
+def agent_of(host: Host, **flags: object) -> Agent:
+    runner = host.runner(**flags)
+    return Agent(runner=runner)
+
+
+async def signals(*numbers: int) -> AsyncIterator[int]:
+    for number in numbers:
+        await trio.lowlevel.checkpoint()
+        yield number
+
+
+@pytest.mark.parametrize(
+    ("failures", "longest"), [(0, 300.0), (1, 5.0), (2, 10.0), (4, 40.0), (9, 300.0), (1000, 300.0)]
+)
+def test_after_failures_it_comes_again_sooner_and_by_chance(host: Host, failures: int, longest: float) -> None:
+    agent = agent_of(host)
+    pauses = {agent.pause(failures) for _ in range(50)}
+    least = 0.5 if failures else 0.9
+    assert all(least * longest <= one <= longest for one in pauses)
+    assert len(pauses) > 1
+
+
+async def until_a_run_was_good(host: Host) -> None:
+    with trio.fail_after(PATIENCE):
+        while not host.counted("client_last_run_timestamp_seconds"):  # noqa: ASYNC110 a metric has no event
+            await trio.sleep(0.01)
+
+
+async def test_systemd_learns_how_the_last_run_went(host: Host, tmp_path: Path) -> None:
+    host.configure()
+    agent = agent_of(host)
+    with closing(Manager(str(tmp_path / "notify"))) as systemd:
+        agent.systemd = Systemd(systemd.environ)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.make_runs)
+            told = systemd.told()
+            with trio.fail_after(PATIENCE):
+                while len(told) < 2:
+                    await trio.sleep(0.01)
+                    told += systemd.told()
+            await agent.obey(signals(signal.SIGHUP, signal.SIGTERM))
+        told += systemd.told()
+    assert told[:2] == [
+        {"READY": "1", "STATUS": "the first run is in progress"},
+        {"STATUS": "last run: no problems"},
+    ]
+    assert [next(iter(one)) for one in told[2:]] == ["RELOADING", "READY", "STOPPING"]
+
+
+async def test_what_a_reload_was_for_is_done_once_a_server_answers(
+    host: Host, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
+) -> None:
+    """Until then, each run leaves alone what failed before, as log-ins that lock an account."""
+    host.configure(WWW)
+    agent, runs, run = agent_of(host), list[bool](), Runner.run
+
+    async def noted(runner: Runner, *, forced: bool, cleanup: bool) -> RunResult:
+        runs.append(forced)
+        host.server.away = len(runs) < 4
+        if len(runs) == 6:
+            agent.stopping.set()
+        return await run(runner, forced=forced, cleanup=cleanup)
+
+    monkeypatch.setattr(Runner, "run", noted)
+    await agent.obey(signals(signal.SIGHUP))
+    await agent.make_runs()
+    assert runs == [True, False, False, False, True, False]
+
+
+async def test_the_server_hears_why_runs_fail_until_one_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.configure(WWW)
+    agent, record = agent_of(host), host.certificates / RECORD
+    await agent._run(forced=False, cleanup=False)
+    (installed,) = host.server.reports[-1]["certificates"]
+    kept = record.rename(host.folder / "kept")
+    record.symlink_to(record)
+    await agent._run(forced=False, cleanup=False)
+    last = host.server.reports[-1]
+    assert (last["certificates"], last["undone"]) == (
+        [installed],
+        [f"run failed: [Errno 40] Too many levels of symbolic links: '{record}'"],
+    )
+    record.unlink()
+    kept.rename(record)
+    await agent._run(forced=False, cleanup=False)
+    assert "undone" not in host.server.reports[-1]
+
+    monkeypatch.setattr("acme_manager.agent.run.survey", Mock(side_effect=RuntimeError("a mistake")))
+    await agent_of(host)._run(forced=False, cleanup=False)  # the first one after an update
+    last = host.server.reports[-1]
+    assert last["certificates"][0]["fingerprint"] == installed["fingerprint"]
+    assert last["undone"] == ["run failed: RuntimeError: a mistake"]
+
+
+async def test_a_signal_makes_a_run_and_another_ends_it(host: Host) -> None:
+    host.configure()
+    agent = agent_of(host)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.make_runs)  # ends by itself once it is told to
+            await until_a_run_was_good(host)
+            host.configure(WWW)
+            await agent.obey(signals(signal.SIGUSR1))
+            while not host.server.kept:  # noqa: ASYNC110 the server has none
+                await trio.sleep(0.01)
+            await agent.obey(signals(signal.SIGTERM))
+    assert host.server.calls == ["create"]
+
+
+async def test_what_a_command_leaves_running_does_not_stay_as_a_zombie(host: Host) -> None:
+    """As process 1 of a container, we are the new parent of all orphans."""
+    become_subreaper()
+    gate, pid = host.folder / "gate", host.folder / "pid"
+    os.mkfifo(gate)
+    left = f"(read line < {gate}) & echo $! > {pid}"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"sh -c '{left}'")
+    agent = agent_of(host)
+    with trio.fail_after(60), trio.open_signal_receiver(signal.SIGCHLD) as signals:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.obey, signals)
+            nursery.start_soon(agent.make_runs)
+            await until_a_run_was_good(host)
+            orphan = Path("/proc") / pid.read_text().strip()
+            assert orphan.exists()
+            await trio.to_thread.run_sync(gate.write_text, "go on\n")
+            while orphan.exists():  # noqa: ASYNC110 its end has no event
+                await trio.sleep(0.01)
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_changed_configuration_rings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.agent.daemon._LOOK", 0.01)
+    host.configure()
+    agent = agent_of(host)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.watch_files)
+            number = 0
+            while not agent.bell.rings:  # the first look may come after a change
+                number += 1
+                host.configure({**WWW, "labels": f"n={number}"})
+                await trio.sleep(0.05)
+            nursery.cancel_scope.cancel()
+
+
+async def test_another_password_for_a_device_rings(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.agent.daemon._LOOK", 0.01)
+    password = host.folder / "password"
+    password.write_text("old")
+    env = {"SSH_HOST": "nas", "SSHPASS": f"file:{password}"}
+    host.configure(destinations=[{"name": "nas", "program": "ssh", "env": env}])
+    agent = agent_of(host)
+    await agent.runner.run()
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.watch_files)
+            while not agent.bell.rings:  # the first look may come after a change
+                password.write_text(f"{password.read_text()}!")
+                await trio.sleep(0.05)
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_reload_after_a_change_makes_one_run(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What has failed in it would cost another order in the next one."""
+    looks, look = list[Path](), client_agent.state_of_files
+    monkeypatch.setattr(client_agent, "_LOOK", 0.01)
+    monkeypatch.setattr(client_agent, "state_of_files", lambda path: looks.append(path) or look(path))
+    host.configure()
+    agent = agent_of(host)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.watch_files)
+            while len(looks) < 2:  # noqa: ASYNC110 a look has no event
+                await trio.sleep(0.01)
+            host.configure(WWW)
+            await agent.obey(signals(signal.SIGHUP))
+            rings, last = agent.bell.rings, len(looks)
+            while len(looks) < last + 5:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+            nursery.cancel_scope.cancel()
+    assert agent.bell.rings == rings
+
+
+async def test_a_wrong_configuration_changes_nothing_but_a_metric(host: Host) -> None:
+    host.configure(WWW)
+    assert (await host.run()).code == OK
+    (host.folder / "client-config.yml").write_text("common: 1")
+    agent = agent_of(host, check_config_interval=0.001)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(agent.make_runs)
+            while not host.counted("certificate_config_error"):  # noqa: ASYNC110 a metric has no event
+                await trio.sleep(0.01)
+            agent.stopping.set()
+    assert host.counted("certificate_config_error") == 1
+    assert (host.certificates / "ca/www.example.com.crt").exists()
+
+
+@pytest.mark.parametrize("text", ["common: 1", "certificate: [{", "", None])
+async def test_a_service_goes_on_with_the_last_configuration_but_deletes_nothing(host: Host, text: str | None) -> None:
+    other = {**WWW, "domain": "other.example.org"}
+    host.configure(WWW, other)
+    runner, file = host.runner(), host.folder / "client-config.yml"
+    assert (await runner.run()).code == OK
+    host.configure(WWW, delay_before_delete="1h")
+    assert (await runner.run()).code == OK
+    file.unlink() if text is None else host.write(text)
+    host.clock.at += timedelta(hours=2)
+    renewed = host.server.renew_by_itself("ca/www.example.com")
+    outcome = await runner.run()
+    assert (outcome.code, host.counted("certificate_config_error")) == (INCOMPLETE, 1)
+    assert str(file) in outcome.problems[0]
+    assert host.text("ca/www.example.com.crt") == renewed.cert
+    assert host.server.kept.keys() == {"ca/www.example.com", "ca/other.example.org"}
+    host.configure(WWW)
+    assert (await runner.run()).code == OK
+    assert host.counted("certificate_config_error") == 0
+    assert host.server.kept.keys() == {"ca/www.example.com"}
+
+
+async def test_a_service_opens_vault_once_for_all_runs(host: Host, nursery: trio.Nursery) -> None:
+    runner = host.runner()
+    runner.keep_open(nursery)
+    host.configure(WWW, backup=True)
+    for _ in range(2):
+        assert (await runner.run()).code == OK
+    assert host.vault.opened == 1
+
+
+async def test_it_does_not_start_in_pull_mode_without_a_folder_for_the_files(host: Host) -> None:
+    host.configure(certificate_deploy=False, certificate_dir=None)
+    with trio.fail_after(PATIENCE), pytest.raises(ConfigInvalid):
+        await serve(host.runner(pull_only=True, listen_address=""), host.registry)
+
+
+async def test_in_pull_mode_certificates_of_acme_clients_stay_with_their_clients(host: Host) -> None:
+    host.configure(WWW, backup=True)
+    await host.run()
+    ((key, stored),) = host.server.kept.items()
+    theirs = replace(stored.certificate, name="theirs", quoted_csr=quoted("of its host"), acme_account="an account")
+    host.server.kept["theirs"] = attrs.evolve(stored, certificate=theirs, private_key="")
+    host.configure(certificate_dir=str(host.folder / "puller"))
+    outcome = await host.run(pull_only=True)
+    assert outcome.code == OK
+    assert (host.folder / "puller" / f"{key}.crt").exists()

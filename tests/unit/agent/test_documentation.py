@@ -1,0 +1,59 @@
+"""The example knows every key of the agent, and docs/reference/agent-behavior.md every step."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from acme_manager.agent.commands import Command
+from acme_manager.agent.config.load import load_client
+from acme_manager.agent.planning import StepKind
+from acme_manager.config.model import VaultConfig
+from acme_manager.config.schema import keys_of
+from scripts.reference import SECTIONS
+
+ROOT = Path(__file__).parents[3]
+DOCUMENT = (ROOT / "docs/reference/agent-behavior.md").read_text(encoding="utf-8")
+EXAMPLE = (ROOT / "config/example-client.yml").read_text(encoding="utf-8")
+
+
+def rows(heading: str) -> dict[str, list[str]]:
+    """The table below a heading: cells by the name in the first."""
+    _, _, below = DOCUMENT.partition(f"# {heading}\n")
+    lines = re.split(r"\n#", below)[0].splitlines()
+    cells = [[cell.strip(" `") for cell in line.strip("|").split("|")] for line in lines if line.startswith("| `")]
+    return {first: others for first, *others in cells}
+
+
+def test_the_steps_of_a_plan_are_documented() -> None:
+    assert sorted(rows("Steps")) == sorted(StepKind)
+
+
+@pytest.fixture
+def programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host that has all programs of the example."""
+    monkeypatch.setattr(Command, "trouble", lambda _command: "")
+
+
+@pytest.mark.usefixtures("programs")
+def test_the_example_is_a_configuration_without_a_doubt() -> None:
+    loaded = load_client(ROOT / "config/example-client.yml", {})
+    assert loaded.warnings == ()
+    assert list(loaded.config.wanted) == ["letsencrypt/www.example.com", "wildcard"]
+
+
+@pytest.mark.usefixtures("programs")
+def test_the_example_is_still_one_with_all_its_comments_taken_away_and_says_every_key(tmp_path: Path) -> None:
+    text = re.sub(r"^( *)# ((?:  )*(?:- )?[a-z_]+:( |$))", r"\1\2", EXAMPLE, flags=re.MULTILINE)
+    text = re.sub(r"^( +)# ([a-z_]+:( |$))", r"\1\2", text, flags=re.MULTILINE)
+    bundle, path = tmp_path / "ca.pem", tmp_path / "client-config.yml"
+    bundle.write_text("-----BEGIN CERTIFICATE-----\n")
+    path.write_text(text.replace("/etc/acme-manager/vault-ca.pem", str(bundle)))
+    loaded = load_client(path, {})
+    assert loaded.warnings == ()
+    assert loaded.config.vault is not None
+    said = set(re.findall(r"^[ #-]*(\w+):", EXAMPLE, re.MULTILINE))
+    for section in (*SECTIONS["docs/reference/agent-configuration.md"].values(), VaultConfig):
+        assert set(keys_of(section)) - {"look"} <= said  # the example uses `verify` and `discover` instead

@@ -1,0 +1,43 @@
+"""HAProxy reads whole folders (`bind … ssl crt FOLDER/`). With the settings in the manual, it finds only pairs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from acme_manager.agent.files.install import check_together
+from acme_manager.agent.run import OK
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+IGNORED = (".issuer", ".ocsp", ".sctl", ".key")
+
+
+def read_as_haproxy_does(folder: Path) -> list[str]:
+    """Load each file that is not ignored, with the key in it or in FILE.key; return what they are named."""
+    loaded = []
+    for file in sorted(folder.iterdir()):
+        if file.name.startswith(".") or file.name.endswith(IGNORED) or file.is_dir():
+            continue
+        text, key = file.read_text(), file.with_name(f"{file.name}.key")
+        check_together(text, "", text if "PRIVATE KEY" in text else key.read_text())
+        loaded.append(file.name)
+    return loaded
+
+
+@pytest.mark.parametrize("plain", [False, True])
+async def test_haproxy_can_load_a_folder(host: Host, plain: bool) -> None:
+    wanted: list[dict[str, Any]] = [
+        {"domain": "www.example.com", "issuer": "ca", "bundle": True},
+        {"domain": "*.example.com", "issuer": "ca", "bundle": True},
+        {"domain": "www.example.com", "issuer": "ca", "bundle": True, "name": "shop"},
+    ]
+    host.configure(*wanted, certificate_keyfile_ext=".crt.key", certificate_plain_files=plain)
+    assert (await host.run()).code == OK
+    host.server.renew_by_itself("shop")
+    assert (await host.run()).code == OK
+    assert read_as_haproxy_does(host.certificates / "ca") == ["*.example.com.crt", "www.example.com.crt"]
+    assert read_as_haproxy_does(host.certificates) == ["shop.crt"]

@@ -1,0 +1,382 @@
+"""Commands after a change: whatever interrupts them, they run until they have succeeded."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import stat
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+import trio
+
+from acme_manager.agent.apply import StepRunner
+from acme_manager.agent.files.formats import asked_with
+from acme_manager.agent.hooks import CommandHooks
+from acme_manager.agent.planning import StepKind
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.server.client import ManagerUnavailable
+from acme_manager.domain.keys import fingerprint
+from tests.unit.agent.world import Host, Server, fill, host
+
+__all__ = ["host"]
+
+WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
+OTHER: dict[str, Any] = {"domain": "other.example.com", "issuer": "ca"}
+NAME, OTHERS_NAME = "ca/www.example.com", "ca/other.example.com"
+RECORD = ".acme-manager-client.json"
+
+
+def noting(file: Path, *, then: str = "true") -> str:
+    """A command that adds the changed certificates to a file."""
+    return f"sh -c 'echo $ACME_MANAGER_CHANGED >> {file}; {then}'"
+
+
+async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) -> None:
+    common, own, broken = (host.folder / name for name in ("common", "own", "broken"))
+    broken.touch()
+    certificate = {**WWW, "post_cmd_run": noting(own)}
+    command = noting(common, then=f"test ! -e {broken}")
+    host.configure(certificate, cmd_enabled=True, post_cmd_run=command)
+    assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
+    (undone,) = host.server.reports[-1]["undone"]
+    failed = "'sh -c echo … ; test …' exited with code 1"
+    assert undone.startswith(
+        f"{NAME}: services may still use an earlier version of the certificate, because {failed}: "
+    )
+    host.server.away = True
+    assert (await host.run()).code == UNREACHABLE
+    host.server.away = False
+    broken.unlink()
+    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert "undone" not in host.server.reports[-1]
+    assert common.read_text() == f"{NAME}\n" * 4
+    assert own.read_text() == f"{NAME}\n"  # it succeeded the first time
+
+
+async def test_a_command_that_succeeds_while_the_disk_is_full_is_not_repeated(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told, agent = host.folder / "told", host.runner()
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    with monkeypatch.context() as disk:
+        fill(disk)
+        for _ in range(3):
+            await agent.run()
+            host.clock.at += timedelta(minutes=5)
+    assert [(await agent.run()).code, (await host.run()).code] == [OK, OK]
+    assert told.read_text() == f"{NAME}\n"
+    host.server.renew_by_itself(NAME)
+    await agent.run()
+    assert told.read_text() == f"{NAME}\n" * 2
+
+
+async def run_until(host: Host, monkeypatch: pytest.MonkeyPatch, owner: type, method: str) -> None:
+    """Make a run that ends abruptly when it comes to a method."""
+    with monkeypatch.context() as dying, trio.CancelScope() as process:
+
+        async def killed(*_: object) -> None:
+            process.cancel()
+            await trio.lowlevel.checkpoint()
+
+        dying.setattr(owner, method, killed)
+        await host.run()
+    assert process.cancelled_caught
+
+
+async def test_a_command_that_was_not_reached_runs_after_the_restart(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    await run_until(host, monkeypatch, CommandHooks, "after")
+    assert not told.exists()
+    assert (await host.run()).code == OK
+    assert told.read_text() == f"{NAME}\n"
+
+
+async def test_a_command_that_failed_runs_again_though_the_record_was_lost(host: Host) -> None:
+    told, broken = host.folder / "told", host.folder / "broken"
+    broken.touch()
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told, then=f"test ! -e {broken}"))
+    assert (await host.run()).code == COMMAND_FAILED
+    (host.certificates / RECORD).unlink()
+    broken.unlink()
+    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert told.read_text() == f"{NAME}\n" * 2
+
+
+async def test_a_command_also_runs_where_folders_can_not_be_flushed(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fsync(descriptor: int) -> None:
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told := host.folder / "told"))
+    assert (await host.run()).code == OK
+    assert told.read_text() == f"{NAME}\n"
+
+
+async def test_a_command_that_was_disabled_is_made_up_for_once(host: Host) -> None:
+    told = host.folder / "told"
+    host.configure(WWW, post_cmd_run=noting(told))
+    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert not told.exists()
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    await host.run()
+    assert told.exists()
+    told.unlink()
+    await host.run()
+    assert not told.exists()
+
+
+async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rolling = {**WWW, "rollback": True}
+    host.configure(rolling)
+    await host.run()
+    old, command = host.text(f"{NAME}.crt"), host.only_with(NAME)
+    host.server.renew_by_itself(NAME)
+    await run_until(host, monkeypatch, StepRunner, "_remember")
+    assert host.text(f"{NAME}.crt") != old
+    host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
+    assert (await host.run()).code == COMMAND_FAILED
+    assert host.text(f"{NAME}.crt") == old
+    assert {one.step.action for one in (await host.run()).done} == {StepKind.KEEP}
+
+
+async def test_the_command_for_a_deleted_certificate_runs_again_too(host: Host) -> None:
+    told = host.folder / "told"
+    host.configure(WWW, OTHER)
+    await host.run()
+    host.configure(OTHER, cmd_enabled=True, post_cmd_run="false")
+    assert (await host.run()).code == COMMAND_FAILED
+    assert list(host.server.kept) == [OTHERS_NAME]
+    host.configure(OTHER, cmd_enabled=True, post_cmd_run=noting(told))
+    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert told.read_text() == f"{NAME}\n"
+
+
+async def test_no_command_runs_if_nothing_could_be_installed(host: Host) -> None:
+    told = host.folder / "told"
+    host.configure({**WWW, "owner": "no-such-user"}, cmd_enabled=True, post_cmd_run=noting(told))
+    assert [(await host.run()).code for _ in range(2)] == [INCOMPLETE, INCOMPLETE]
+    assert not told.exists()
+
+
+async def test_a_rollback_ends_the_retries_only_for_the_certificates_that_were_rolled_back(host: Host) -> None:
+    told = host.folder / "told"
+    rolling = {**WWW, "rollback": True}
+    host.configure(rolling, OTHER)
+    await host.run()
+    host.server.renew_by_itself(NAME)
+    host.server.renew_by_itself(OTHERS_NAME)
+    command = noting(told, then='test "$ACME_MANAGER_CHANGED" = ' + NAME)
+    host.configure(rolling, OTHER, cmd_enabled=True, post_cmd_run=command)
+    assert (await host.run()).code == COMMAND_FAILED
+    assert set(json.loads(host.text(RECORD))["commands"]) == {OTHERS_NAME}
+
+
+async def test_a_version_that_was_rolled_back_is_tried_again_after_a_day(host: Host) -> None:
+    rolling = {**WWW, "rollback": True}
+    host.configure(rolling)
+    await host.run()
+    old = host.text(f"{NAME}.crt")
+    new = host.server.renew_by_itself(NAME).cert
+    host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
+    assert (await host.run()).code == COMMAND_FAILED
+    assert host.text(f"{NAME}.crt") == old
+    host.configure(rolling, cmd_enabled=True, post_cmd_run="true")
+    host.clock.at += timedelta(hours=23)
+    await host.run()
+    assert host.text(f"{NAME}.crt") == old
+    host.clock.at += timedelta(hours=1)
+    assert (await host.run()).code == OK
+    assert host.text(f"{NAME}.crt") == new
+
+
+async def test_a_version_stays_if_the_command_fails_with_the_one_before_as_well(host: Host) -> None:
+    rolling, tried = {**WWW, "rollback": True}, host.folder / "tried"
+    host.configure(rolling)
+    await host.run()
+    new = host.server.renew_by_itself(NAME).cert
+    host.configure(
+        rolling, cmd_enabled=True, post_cmd_run=f"sh -c 'cat {host.certificates}/{NAME}.crt >> {tried}; exit 1'"
+    )
+    assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, COMMAND_FAILED]
+    assert host.text(f"{NAME}.crt") == new
+    assert tried.read_text().count("BEGIN") == 3  # from then on, only the command is repeated
+    assert tried.read_text().count(new) == 2
+    host.configure(rolling, cmd_enabled=True, post_cmd_run="true")
+    assert (await host.run()).code == OK
+    assert host.counted("local_certificate_rollbacks_total") == 0
+
+
+@pytest.mark.parametrize("wrong", ["no clock", "the host's clock"])
+async def test_no_host_goes_back_to_a_certificate_that_expires_before_the_next_try(host: Host, wrong: str) -> None:
+    rolling = {**WWW, "rollback": True}
+    host.configure(rolling)
+    await host.run()
+    command, host.server.ahead = host.only_with(NAME), timedelta(days=60)
+    new, now = host.server.renew_by_itself(NAME).cert, host.clock.at + timedelta(days=89, hours=1)
+    host.clock.at = now if wrong == "no clock" else now - timedelta(days=2)
+    host.server.date = now
+    host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
+    assert (await host.run()).code == COMMAND_FAILED
+    assert host.text(f"{NAME}.crt") == new
+
+
+async def test_equal_commands_are_one_call_for_all_certificates(host: Host) -> None:
+    told, own = host.folder / "told", host.folder / "own"
+    reload = noting(told)
+    certificates = [{**WWW, "post_cmd_run": reload}, {**WWW, "name": "shop", "post_cmd_run": noting(own)}, OTHER]
+    host.configure(*certificates, cmd_enabled=True, post_cmd_run=reload)
+    assert (await host.run()).code == OK
+    assert sorted(told.read_text().split()) == sorted([NAME, OTHERS_NAME, "shop"])
+    assert told.read_text().count("\n") == 1
+    assert own.read_text() == "shop\n"
+
+
+async def test_a_command_that_ends_the_agent_is_not_repeated_at_once_and_later_and_later(host: Host) -> None:
+    told = host.folder / "told"
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told, then="sleep 100"))
+
+    async def run_until_told() -> None:
+        before = told.read_text() if told.exists() else ""
+        with trio.fail_after(60):
+            async with trio.open_nursery() as agent:
+                agent.start_soon(host.run)
+                while not told.exists() or told.read_text() == before:  # noqa: ASYNC110 a file has no event
+                    await trio.sleep(0.01)
+                agent.cancel_scope.cancel()
+
+    for minutes in (4, 8, 16):
+        await run_until_told()
+        assert (await host.run()).code == OK  # it may be another agent that runs the command
+        host.clock.at += timedelta(minutes=minutes - 1)
+        outcome = await host.run()
+        assert outcome.code == INCOMPLETE
+        assert (
+            "the agent was stopped while post_cmd_run was running; post_cmd_run is retried after 00:"
+            in outcome.problems[0]
+        )
+        host.clock.at += timedelta(minutes=1)
+    assert told.read_text() == f"{NAME}\n" * 3
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(told))
+    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert told.read_text() == f"{NAME}\n" * 4
+
+
+@pytest.mark.parametrize("known", [True, False])
+async def test_no_host_goes_back_to_a_revoked_certificate(host: Host, known: bool) -> None:
+    """If the server can't tell, what the configuration has revoked counts as revoked."""
+    rolling = {**WWW, "rollback": True}
+    host.configure(rolling)
+    await host.run()
+    old, new = host.text(f"{NAME}.crt"), host.server.renew_by_itself(NAME).cert
+    host.configure(rolling, revoke_on_update=not known, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
+    if known:
+        host.server.recalled.add(fingerprint(old))
+    else:
+        host.server.tells_versions = False
+    assert (await host.run()).code == COMMAND_FAILED
+    assert host.text(f"{NAME}.crt") == new
+
+
+@pytest.mark.parametrize("why", ["revoked", "expires"])
+async def test_a_host_that_went_back_goes_forward_once_that_version_is_no_good(host: Host, why: str) -> None:
+    rolling = {**WWW, "rollback": True}
+    host.configure(rolling)
+    await host.run()
+    old, host.server.ahead = host.text(f"{NAME}.crt"), timedelta(days=60)
+    host.clock.at += timedelta(days=70)
+    new = host.server.renew_by_itself(NAME).cert
+    host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
+    assert [(await host.run()).code for _ in range(2)] == [COMMAND_FAILED, INCOMPLETE]
+    assert host.text(f"{NAME}.crt") == old
+    if why == "revoked":
+        host.server.recalled.add(fingerprint(old))
+    else:  # earlier releases also went back to what was about to expire
+        host.clock.at += timedelta(days=19, hours=12)
+        record = json.loads(host.text(RECORD))
+        record["certificates"][NAME]["given_up_at"] = host.clock.at.timestamp()
+        (host.certificates / RECORD).write_text(json.dumps(record))
+    assert (await host.run()).code == COMMAND_FAILED
+    assert host.text(f"{NAME}.crt") == new
+
+
+async def test_what_is_replaced_is_revoked_once_the_commands_have_succeeded(host: Host) -> None:
+    wanted, broken = {**WWW, "rollback": True}, host.folder / "broken"
+    host.configure(wanted)
+    await host.run()
+    old, command = host.text(f"{NAME}.crt"), f"sh -c 'test ! -e {broken} || {host.only_with(NAME)}'"
+    common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": command}
+    broken.touch()
+    host.configure({**wanted, "san": "api.example.com"}, **common)
+    assert (await host.run()).code == COMMAND_FAILED
+    assert (host.text(f"{NAME}.crt"), host.server.revoked) == (old, [])
+    broken.unlink()
+    host.server.losing_answers = True
+    assert (await host.run(forced=True)).code == INCOMPLETE
+    assert host.text(f"{NAME}.crt") != old
+    host.server.losing_answers = False
+    host.server.revoked.clear()
+    assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+    assert host.server.revoked == ["www.example.com"]
+
+
+async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.configure(WWW)
+    await host.run()
+    broken = host.folder / "broken"
+    broken.touch()
+    common = {"revoke_on_update": True, "cmd_enabled": True, "post_cmd_run": f"test ! -e {broken}"}
+    host.configure({**WWW, "san": "api.example.com"}, **common)
+    with monkeypatch.context() as lost:
+        lost.setattr(Server, "has_revoked", AsyncMock(side_effect=ManagerUnavailable("no answer")))
+        assert (await host.run()).code == INCOMPLETE
+    assert host.server.revoked == []
+    assert (await host.run()).code == COMMAND_FAILED
+    assert host.server.revoked == []
+    broken.unlink()
+    assert (await host.run(forced=True)).code == OK
+    assert host.server.revoked == ["www.example.com"]
+
+
+async def test_what_an_earlier_release_forgets_to_revoke_is_revoked_with_the_next_that_is_replaced(host: Host) -> None:
+    wanted, common = {**WWW, "rollback": True}, {"revoke_on_update": True}
+    host.configure(wanted, **common)
+    await host.run()
+    host.configure({**wanted, "san": "api.example.com"}, **common)
+    host.server.losing_answers = True
+    await host.run()
+    host.server.losing_answers = False
+    host.server.revoked.clear()
+    record = json.loads(host.text(RECORD))
+    assert record["certificates"][NAME].pop("doomed")
+    (host.certificates / RECORD).write_text(json.dumps(record))
+    assert (await host.run()).code == OK
+    assert host.server.revoked == []  # it may not have been meant to be
+    host.configure({**wanted, "san": "more.example.com"}, **common)
+    assert (await host.run()).code == OK
+    assert host.server.revoked == ["www.example.com"]
+
+
+async def test_the_key_of_a_version_that_was_given_up_is_not_taken_for_a_new_one(host: Host) -> None:
+    wanted = {**WWW, "rollback": True, "key_renewal": "renew"}
+    host.configure(wanted)
+    await host.run()
+    command = host.only_with(NAME)
+    host.configure({**wanted, "san": "api.example.com"}, cmd_enabled=True, post_cmd_run=command)
+    assert (await host.run()).code == COMMAND_FAILED
+    given_up = host.server.kept[NAME].certificate.csr
+    host.configure({**wanted, "san": "shop.example.com"})
+    assert (await host.run()).code == OK
+    assert not asked_with(host.text(f"{NAME}.key"), given_up)

@@ -1,0 +1,74 @@
+"""The agent never stays stuck on a key that the server or the CA refuses."""
+
+import pytest
+
+from acme_manager.agent.files.formats import asked_with
+from acme_manager.agent.run import OK
+from acme_manager.agent.server.client import KeyRefused
+from acme_manager.agent.server.key_refusal import refuses_key
+from acme_manager.domain.keys import same_key
+from tests.unit.agent.world import Server, host
+
+__all__ = ["host"]
+
+WWW = {"domain": "www.example.com", "issuer": "ca"}
+KEY_FILE = "ca/www.example.com.key"
+BAD_CSR = "urn:ietf:params:acme:error:badCSR"
+LAST_RELEASE = (
+    "invalid 'csr' parameter: a certificate with the key of the CSR was revoked for keyCompromise, or by whoever has "
+    "the key: create another key"
+)
+
+
+@pytest.mark.parametrize(
+    ("problem", "refused"),
+    [
+        ({"complaints": [{"field": "csr", "detail": LAST_RELEASE}]}, True),
+        ({"complaints": [{"field": "csr", "detail": "'csr' uses the compromised key: create a new key"}]}, True),
+        ({"issuer_problem": {"type": BAD_CSR, "detail": "invalid public key in CSR: public key is forbidden"}}, True),
+        ({"issuer_problem": {"subproblems": [{"type": BAD_CSR, "detail": "KEY_REUSE_NOT_ALLOWED"}]}}, True),
+        ({"issuer_problem": {"type": BAD_CSR, "detail": "too many names"}}, False),
+        ({"complaints": [{"field": "csr", "detail": "its names differ"}, "text"], "issuer_problem": 7}, False),
+    ],
+)
+def test_a_refusal_of_the_key_is_told_apart_from_other_problems(problem, refused):
+    assert refuses_key(problem) is refused
+
+
+def refuse_first_key(monkeypatch):
+    """Have the server refuse the first key that it sees from now on."""
+    create, refused = Server.create, []
+
+    async def refusing(server, params, **options):
+        if not refused:
+            refused.append(params["csr"])
+        if same_key(params["csr"], refused[0]):
+            refusal = KeyRefused("create another key")
+            refusal.csr = params["csr"]
+            raise refusal
+        return await create(server, params, **options)
+
+    monkeypatch.setattr(Server, "create", refusing)
+    return refused
+
+
+@pytest.mark.parametrize("installed_before", [True, False])
+async def test_a_refused_key_is_replaced_in_the_same_run(host, monkeypatch, installed_before):
+    host.configure(WWW)
+    if installed_before:
+        await host.run()
+        host.server.kept.clear()
+    refused = refuse_first_key(monkeypatch)
+    assert (await host.run()).code == OK
+    assert not asked_with(host.text(KEY_FILE), refused[0])
+
+
+async def test_a_key_that_the_agent_must_not_generate_stays_and_the_error_says_what_to_do(host, monkeypatch):
+    host.configure(WWW)
+    await host.run()
+    key = host.text(KEY_FILE)
+    host.server.kept.clear()
+    host.configure(WWW, certificate_keyfile_no_generate=True)
+    refuse_first_key(monkeypatch)
+    [problem] = (await host.run()).problems
+    assert ("replace the key file" in problem, host.text(KEY_FILE)) == (True, key)

@@ -1,0 +1,145 @@
+"""The agent's own HTTP server: Prometheus and people get what they ask for, and nobody else disturbs the agent."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import trio
+from prometheus_client import CollectorRegistry, Gauge
+from trio.testing import MockClock
+
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.metrics import _AGAIN, _MOST, serve_metrics
+from tests.parts.program import PATIENCE, free_port
+from tests.parts.tls import client_context, server_files
+
+
+@asynccontextmanager
+async def serving(registry: CollectorRegistry | None = None, **flags: Any) -> AsyncIterator[int]:
+    """Yield the port."""
+    registry, port = registry or CollectorRegistry(), free_port()
+    in_flight = Gauge("in_flight", "Requests", registry=registry)
+    given = ClientFlags(listen_address=f"127.0.0.1:{port}", **flags)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serve_metrics, given, registry, in_flight)
+            await until_it_listens(port)
+            yield port
+            nursery.cancel_scope.cancel()
+
+
+async def until_it_listens(port: int) -> None:
+    while True:
+        try:
+            return await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
+        except OSError:
+            await trio.sleep(0.01)
+
+
+async def sent(port: int, *parts: bytes) -> bytes:
+    """Return all that comes until the server closes the connection."""
+    async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        for part in parts:
+            await stream.send_all(part)
+        return b"".join([bytes(part) async for part in stream])
+
+
+async def test_metrics_are_all_that_it_serves() -> None:
+    async with (
+        serving() as port,
+        httpx.AsyncClient(
+            base_url=f"http://127.0.0.1:{port}", verify=False, trust_env=False, timeout=PATIENCE
+        ) as client,
+    ):
+        answer = await client.get("/metrics?name[]=up")
+        assert answer.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
+        assert "\nin_flight 1.0\n" in answer.text  # this one
+        head = await client.head("/metrics")
+        assert (head.status_code, head.headers["content-length"], head.text) == (200, str(len(answer.content)), "")
+        assert (await client.get("/")).status_code == 404
+        assert (await client.post("/metrics", content=b"x" * 100_000)).status_code == 404
+        assert (await client.get("/metrics")).text == answer.text
+
+
+async def test_it_serves_with_tls_and_the_certificate_that_is_in_its_files_by_then(tmp_path: Path) -> None:
+    files = server_files(tmp_path)
+    async with serving(tls_cert_file=str(files.chain), tls_key_file=str(files.key)) as port:
+        assert not (await sent(port, b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n")).startswith(b"HTTP")
+        async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=PATIENCE) as client:
+            assert "in_flight" in (await client.get(f"https://localhost:{port}/metrics")).text
+        renewed = server_files(tmp_path).chain.read_text()
+        assert renewed.startswith(await trio.to_thread.run_sync(ssl.get_server_certificate, ("127.0.0.1", port)))
+
+
+async def test_two_requests_at_once_get_two_answers() -> None:
+    asked = b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n" + b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
+    async with serving() as port:
+        answers = await sent(port, asked)
+    assert [answers.count(one) for one in (b"HTTP/1.1 200 OK", b"HTTP/1.1 404 Not Found")] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("said", "status"), [(b"hello\r\n\r\n", b"400"), (b"GET / HTTP/1.1\r\nx: " + b"x" * 20_000, b"431")]
+)
+async def test_what_is_no_request_is_refused(said: bytes, status: bytes) -> None:
+    async with serving() as port:
+        assert (await sent(port, said)).split()[1] == status
+
+
+async def test_who_says_nothing_is_not_waited_for() -> None:
+    async with serving(http_read_header_timeout=1) as port:
+        assert await sent(port, b"GET /met") == b""
+
+
+@pytest.mark.parametrize("tls", [False, True])
+async def test_connections_that_nobody_closes_make_room_for_newer_ones(tmp_path: Path, tls: bool) -> None:
+    files = server_files(tmp_path)
+    flags = {"tls_cert_file": str(files.chain), "tls_key_file": str(files.key)} if tls else {}
+    async with serving(http_read_header_timeout=10 * PATIENCE, **flags) as port, AsyncExitStack() as left_open:
+        first, *_others = [
+            await left_open.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port)) for _ in range(_MOST)
+        ]
+        url = f"{'https' if tls else 'http'}://localhost:{port}/metrics"
+        async with httpx.AsyncClient(verify=client_context(), trust_env=False, timeout=PATIENCE) as client:
+            assert (await client.get(url)).status_code == 200
+            assert await first.receive_some() == b""
+            assert (await client.get(url)).status_code == 200
+
+
+async def test_a_metric_that_fails_ends_neither_server_nor_agent() -> None:
+    class Broken(CollectorRegistry):
+        def collect(self) -> Any:
+            raise RuntimeError("no value")
+
+    async with (
+        serving(Broken()) as port,
+        httpx.AsyncClient(
+            base_url=f"http://127.0.0.1:{port}", verify=False, trust_env=False, timeout=PATIENCE
+        ) as client,
+    ):
+        assert (await client.get("/metrics")).status_code == 500
+        assert (await client.get("/")).status_code == 404
+
+
+async def test_an_address_that_is_taken_is_told_and_tried_again(
+    forward_clock: MockClock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (taken,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    port = taken.socket.getsockname()[1]
+    registry = CollectorRegistry()
+    in_flight = Gauge("in_flight", "Requests", registry=registry)
+    with trio.fail_after(_AGAIN + PATIENCE):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serve_metrics, ClientFlags(listen_address=f"127.0.0.1:{port}"), registry, in_flight)
+            while "endpoint can't be started" not in capsys.readouterr().out:  # noqa: ASYNC110 a log has no events
+                await trio.sleep(0.01)
+            await taken.aclose()
+            forward_clock.jump(_AGAIN)
+            await until_it_listens(port)
+            nursery.cancel_scope.cancel()

@@ -1,0 +1,184 @@
+"""Which certificates an agent may delete: those that it requested itself, and no others."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.server.client import ManagerRefused, ManagerUnavailable
+from acme_manager.agent.server.report import this_host
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
+STAYS: dict[str, Any] = {"domain": "stays.example.com", "issuer": "ca"}  # an empty configuration deletes nothing
+NAME, STAYING = "ca/www.example.com", "ca/stays.example.com"
+RECORD = ".acme-manager-client.json"
+
+
+def another(host: Host) -> Host:
+    """A second host with the same server and the same backup."""
+    made = Host(folder=host.folder / "another", server=host.server)
+    made.vault = host.vault
+    made.folder.mkdir()
+    return made
+
+
+async def remove_from_configuration(host: Host, **common: Any) -> None:
+    host.configure(STAYS, backup=True, **common)
+    assert (await host.run()).code == OK
+
+
+async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_host_that_created_it(host: Host) -> None:
+    sharing = another(host)
+    for one in (host, sharing, sharing):
+        one.configure(WWW, STAYS, backup=True)
+        assert (await one.run()).code == OK
+    assert sharing.text(f"{NAME}.key") == host.text(f"{NAME}.key")
+    host.server.renew_by_itself(NAME)
+    assert (await sharing.run()).code == OK
+    sharing.configure({**WWW, "san": "api.example.com"}, STAYS, backup=True)
+    assert (await sharing.run()).code == OK
+    await remove_from_configuration(sharing, revoke_on_delete=True)
+    assert NAME in host.server.kept
+    await remove_from_configuration(host)
+    assert list(host.server.kept) == [STAYING]
+
+
+async def test_what_a_lost_record_listed_is_never_deleted(host: Host) -> None:
+    host.configure(WWW, STAYS, backup=True)
+    await host.run()
+    (host.certificates / RECORD).write_text("{")
+    for _ in range(2):
+        assert (await host.run()).code == OK
+        host.server.renew_by_itself(NAME)
+    await remove_from_configuration(host)
+    assert NAME in host.server.kept
+
+
+async def test_a_certificate_is_ours_even_if_the_answer_to_its_request_was_lost(host: Host) -> None:
+    host.configure(WWW, STAYS, backup=True)
+    host.server.losing_answers = True
+    assert (await host.run()).code == INCOMPLETE
+    host.server.losing_answers = False
+    assert (await host.run()).code == OK
+    await remove_from_configuration(host)
+    assert list(host.server.kept) == [STAYING]
+
+
+async def test_a_certificate_of_the_go_program_is_ours_even_if_it_was_renewed_in_the_meantime(host: Host) -> None:
+    host.configure(WWW, STAYS, backup=True)
+    await host.run()
+    texts = {ending: host.text(f"{NAME}{ending}") for ending in (".crt", ".ca.crt", ".key")}
+    for link in host.certificates.rglob("*"):
+        if link.is_symlink() or link.name == RECORD:
+            link.unlink()
+    for ending, text in texts.items():
+        (host.certificates / f"{NAME}{ending}").write_text(text)
+    host.server.renew_by_itself(NAME)
+    assert (await host.run()).code == OK
+    await remove_from_configuration(host)
+    assert list(host.server.kept) == [STAYING]
+
+
+@pytest.mark.parametrize(
+    ("others", "reason"),
+    [
+        (
+            {this_host(): "f", "web1": "f"},
+            f"web1 still lists it: if this host was renamed from web1, run: acme-manager-client delete {NAME}; "
+            "otherwise, switch this host's services to other files, "
+            "then delete .acme-manager-client.json in certificate_dir",
+        ),
+        (ManagerRefused("the token lacks the scope 'read'", 403), "not check whether another host uses it: the token"),
+        (ManagerUnavailable("no server answered"), "not check whether another host uses it: no server"),
+    ],
+)
+async def test_what_another_host_may_list_stays_until_none_does(host: Host, others: Any, reason: str) -> None:
+    host.configure(WWW, STAYS)
+    await host.run()
+    host.configure(STAYS, revoke_on_delete=True)
+    host.server.others = others
+    outcome = await host.run()
+    assert outcome.code == INCOMPLETE
+    assert reason in outcome.problems[0]
+    assert host.counted("client_deletions_held_back") == 1
+    assert (host.certificates / f"{NAME}.crt").exists()
+    host.server.others = {this_host(): "f"}
+    assert (await host.run()).code == OK
+    assert list(host.server.kept) == [STAYING]
+
+
+async def test_a_host_made_from_an_image_is_told_whose_certificate_it_has(host: Host) -> None:
+    host.configure(WWW)
+    await host.run()
+    host.configure(STAYS)
+    host.server.others = {"web1": "f"}
+    for _ in range(2):
+        [problem] = (await host.run()).problems
+        assert "web1 still lists it: if this host was renamed from web1" in problem
+    host.server.others = {}
+    [problem] = (await host.run()).problems
+    assert f"lists '{STAYING}' in its place" in problem
+
+
+async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(host: Host) -> None:
+    host.configure(WWW, revoke_on_update=True)
+    await host.run()
+    host.configure({**WWW, "san": "api.example.com"}, revoke_on_update=True)
+    await host.run()
+    theirs = host.server.kept[NAME]
+    host.server.others = {"web1": theirs.certificate.fingerprint}
+
+    host.configure(WWW, revoke_on_update=True)  # a change here is one that both are to have
+    host.server.revoked.clear()
+    assert (await host.run()).code == OK
+    assert host.server.revoked == []  # web1 still has it
+    host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
+    assert (await host.run()).code == OK
+    assert host.server.revoked == ["www.example.com"]
+
+    host.server.kept[NAME] = theirs  # somebody has changed it on the server
+    theirs = host.server.renew_by_itself(NAME)
+    assert (await host.run()).code == OK
+    assert "web1 lists the same certificate, and san on the server now differs" in (await host.run()).problems[0]
+    assert host.server.kept[NAME].cert == theirs.cert == host.text(f"{NAME}.crt")
+
+
+async def test_before_a_host_replaces_what_another_one_has_it_says_what_both_need(host: Host) -> None:
+    host.configure(WWW)
+    await host.run()
+    host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
+    (host.certificates / f"{NAME}.key").unlink()
+    (step,) = [one.step for one in (await host.run()).done]
+    assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
+
+
+@pytest.mark.parametrize("changed", [{"key_type": "ec384"}, {"labels": "host=web1"}, {"san": "api.example.com"}])
+async def test_two_hosts_that_want_something_else_of_one_certificate_do_not_change_it_in_turns(
+    host: Host, changed: dict[str, str]
+) -> None:
+    other = Host(folder=host.folder / "other", server=host.server)
+    other.folder.mkdir()
+    for one in (host, other):
+        one.configure(WWW, backup=True)
+        assert (await one.run()).code == OK
+    host.configure({**WWW, **changed}, backup=True)  # and the other one is not reached by that
+    host.server.others = {"another": "has not reported yet"}
+    ran = [await one.run() for _ in range(3) for one in (host, other)]
+    assert host.server.calls == ["create", "update"]
+    assert host.server.kept[NAME].cert == host.text(f"{NAME}.crt") == other.text(f"{NAME}.crt")
+    assert {one.code for one in ran[::2]} == {OK}
+    assert ran[-1].code == (OK if "labels" in changed else INCOMPLETE)
+
+
+async def test_key_mismatch_names_the_host_that_has_replaced_the_key(host: Host) -> None:
+    for one in (host, another(host)):
+        one.configure(WWW)
+        await one.run()
+    host.server.others = {"second": "an earlier one", "third": host.server.kept[NAME].certificate.fingerprint}
+    (problem,) = (await host.run()).problems
+    assert "because third requests the same certificate" in problem

@@ -1,0 +1,170 @@
+"""`certificate_plain_files`: files that containers can mount, with everything that links can do."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.files.install import check_together, roll_back
+from acme_manager.agent.files.layout import paths_of
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from tests.unit.agent.earlier import configure, move_in
+from tests.unit.agent.files.test_install import put
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined"]}
+NAME = "ca/www.example.com"
+ENDS = (".crt", ".key", ".ca.crt", ".combined.pem")
+
+
+def names(host: Host) -> list[Path]:
+    return [host.certificates / f"{NAME}{end}" for end in ENDS]
+
+
+def inodes(host: Host) -> list[int]:
+    """What a bind mount of each file stays with."""
+    return [path.lstat().st_ino for path in names(host)]
+
+
+def check(host: Host, *, plain: bool = True) -> None:
+    """All files are of the kind that is asked for, and show what the server has."""
+    assert {path.is_symlink() for path in names(host)} == {not plain}
+    certificate, key, chain, combined = (path.read_text() for path in names(host))
+    check_together(certificate, chain, key)
+    assert certificate == host.server.kept[NAME].cert
+    assert combined == key + certificate + chain
+
+
+async def actions(host: Host) -> set[str]:
+    outcome = await host.run()
+    assert outcome.code == OK, outcome
+    return {str(one.step.action) for one in outcome.done}
+
+
+async def test_a_renewal_is_written_into_the_files_that_are_there(host: Host) -> None:
+    host.configure(WWW, certificate_plain_files=True)
+    await host.run()
+    check(host)
+    before = inodes(host)
+    for _ in range(3):
+        host.server.renew_by_itself(NAME)
+        assert await actions(host) == {"fetch"}
+        check(host)
+        assert inodes(host) == before
+    assert await actions(host) == {"keep"}
+
+
+async def test_links_become_plain_files_and_plain_files_links(host: Host) -> None:
+    move_in(host)
+    assert await actions(host) == {"keep"}
+    for plain in (True, False, True):
+        configure(host, certificate_plain_files=plain)
+        assert await actions(host) == {"repair"}
+        check(host, plain=plain)
+        assert await actions(host) == {"keep"}
+
+
+async def test_a_version_that_a_command_fails_with_is_given_up(host: Host) -> None:
+    host.configure({**WWW, "rollback": True}, certificate_plain_files=True)
+    await host.run()
+    before, old = inodes(host), host.text(f"{NAME}.crt")
+    host.server.renew_by_itself(NAME)
+    common = {"certificate_plain_files": True, "cmd_enabled": True, "post_cmd_run": host.only_with(NAME)}
+    host.configure({**WWW, "rollback": True}, **common)
+    assert (await host.run()).code == COMMAND_FAILED
+    assert (host.text(f"{NAME}.crt"), inodes(host)) == (old, before)
+
+
+async def test_files_from_before_the_agent_stay_the_same_files(host: Host) -> None:
+    host.configure(WWW, certificate_plain_files=True)
+    await host.run()
+    for left in sorted((host.certificates / ".acme-manager").rglob("*"), reverse=True):
+        left.rmdir() if left.is_dir() and not left.is_symlink() else left.unlink()
+    before = inodes(host)
+    host.server.renew_by_itself(NAME)
+    await host.run()
+    check(host)
+    assert inodes(host) == before
+
+
+async def test_what_was_edited_by_hand_is_replaced_and_can_be_gone_back_to(host: Host) -> None:
+    common = CommonSection(certificate_dir=host.certificates, certificate_plain_files=True)
+    at = paths_of(common, "ca/example.com")
+    put(at, "one")
+    at.certificate.write_text("by hand")
+    put(at, "two")
+    assert at.certificate.read_text() == "two .crt"
+    assert roll_back(at)
+    assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
+
+
+@pytest.mark.parametrize("plain", [True, False])
+async def test_empty_files_hold_a_place_for_mounts(host: Host, plain: bool) -> None:
+    (host.certificates / "ca").mkdir(parents=True)
+    for path in names(host):
+        path.touch()
+    before = inodes(host)
+    host.configure({**WWW, "rollback": True}, certificate_plain_files=plain, cmd_enabled=True, post_cmd_run="false")
+    outcome = await host.run()
+    assert outcome.problems == ["'false' exited with code 1"]  # there is no version to go back to
+    check(host, plain=plain)
+    assert (inodes(host) == before) is plain
+
+
+def no_links(target: object, link: object, *_: object) -> None:
+    """What SMB, exFAT and FAT answer."""
+    raise OSError(errno.EPERM, "Operation not permitted", target, None, link)
+
+
+async def test_plain_files_need_no_links(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "symlink", no_links)
+    host.configure({**WWW, "rollback": True}, certificate_plain_files=True)
+    assert await actions(host) == {"create"}
+    for path in (host.certificates, *host.certificates.rglob("*")):
+        path.chmod(0o700)  # a mount gives all files the same mode
+    host.configure({**WWW, "rollback": True}, certificate_plain_files=True, certificate_keyfile_perm=0o640)
+    assert await actions(host) == {"keep"}
+    for _ in range(3):
+        old = host.text(f"{NAME}.crt")
+        host.server.renew_by_itself(NAME)
+        assert await actions(host) == {"fetch"}
+        check(host)
+        assert await actions(host) == {"keep"}
+    at = paths_of(CommonSection(certificate_dir=host.certificates, certificate_plain_files=True), NAME)
+    assert roll_back(at)
+    assert host.text(f"{NAME}.crt") == old
+
+
+async def test_folders_are_opened_again_unless_their_mount_decides(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.configure(WWW)
+    assert await actions(host) == {"create"}
+    for path in (host.certificates, *host.certificates.rglob("*")):
+        if path.is_dir():
+            path.chmod(0o700)
+    with monkeypatch.context() as mount:
+        mount.setattr(Path, "chmod", lambda *_: None)
+        assert await actions(host) == {"keep"}
+    assert await actions(host) == {"repair"}
+    assert await actions(host) == {"keep"}
+
+
+async def test_without_links_nothing_is_ordered_that_needs_them(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "symlink", no_links)
+        host.configure(WWW)
+        outcome = await host.run()
+        assert outcome.code == INCOMPLETE
+        assert "'certificate_plain_files: true'" in outcome.problems[0]
+        assert host.server.calls == []
+        host.configure(WWW, certificate_plain_files=True)
+        assert await actions(host) == {"create"}
+    host.configure(WWW)  # moved to where there are links
+    assert await actions(host) == {"repair"}
+    check(host, plain=False)

@@ -1,0 +1,479 @@
+"""The agent's decisions, each with what makes it so; tests/laws has what holds in all situations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.agent.config.model import (
+    ClientConfig,
+    CommonSection,
+    Format,
+    KeyRenewal,
+    ListedNames,
+    WantedCertificate,
+)
+from acme_manager.agent.diff import is_older, wish_of
+from acme_manager.agent.planning import (
+    FileState,
+    Neighbour,
+    NeighbourState,
+    OnDisk,
+    PlannedStep,
+    Situation,
+    StepKind,
+    Unknown,
+    plan,
+)
+from acme_manager.agent.state.model import Imported, KnownCertificate
+from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted
+from acme_manager.domain.keys import fingerprint
+from tests.fakes.secrets import pem
+
+NOW, DAY = 1_000_000_000.0, 86400.0
+NAME = "ca/example.com"
+WANTED = WantedCertificate(issuer="ca", domain="example.com")
+PRESENT = ListedNames(issuer="ca", domain="example.com", key_type="EC256", fingerprint="f", quoted_csr=quoted("c"))
+THERE, MISSING, UNREADABLE = FileState.PRESENT, FileState.MISSING, FileState.UNREADABLE
+ON_DISK = OnDisk(
+    certificate=THERE,
+    key=THERE,
+    chain=THERE,
+    fingerprint="f",
+    key_fits=True,
+    key_type="ec256",
+)
+ENTRY = KnownCertificate(issuer="ca", domain="example.com", ours=True, fingerprint="f")
+STAYS = WantedCertificate(issuer="ca", domain="stays.org")
+FLAGS = ("new_key", "blocked", "held", "final", "spared")
+Changes = Mapping[str, Any]
+SAME: Changes = {}
+
+
+def situation(
+    common: Changes = SAME,
+    wanted: Changes = SAME,
+    present: Changes = SAME,
+    disk: Changes = SAME,
+    entry: Changes = SAME,
+    alone: bool = False,
+    **more: Any,
+) -> Situation:
+    """One where nothing is to be done, but for some changes; None: there is no such thing. `alone`: nothing stays."""
+    stays = {} if alone else {STAYS.identity: STAYS}
+    listed = stays if wanted is None else {NAME: attrs.evolve(WANTED, **wanted), **stays}
+    server = {identity: replace(PRESENT, domain=one.domain) for identity, one in stays.items()}
+    facts = {
+        "config": ClientConfig(
+            common=CommonSection(**{"certificate_deploy": True, **common}), certificates=tuple(listed.values())
+        ),
+        "server": server if present is None else {NAME: replace(PRESENT, **present), **server},
+        "disk": dict.fromkeys(stays, ON_DISK) | ({} if disk is None else {NAME: replace(ON_DISK, **disk)}),
+        "record": {} if entry is None else {NAME: attrs.evolve(ENTRY, **entry)},
+        "listed": frozenset({NAME, *stays}),
+        "now": NOW,
+    }
+    return Situation(**facts | more)
+
+
+def step_for(identity: str, situation: Situation) -> PlannedStep | None:
+    """What is planned for a certificate, which gets one step at most."""
+    steps = [step for step in plan(situation) if step.identity == identity]
+    assert len(steps) <= 1
+    return steps[0] if steps else None
+
+
+def in_short(step: PlannedStep | None) -> str:
+    return " ".join([step.action, *(flag for flag in FLAGS if getattr(step, flag))]) if step else "nothing"
+
+
+# Changes that several situations have.
+NO_FILES = {"certificate_deploy": False}
+NO_KEYS = {"certificate_keyfile_no_generate": True}
+BACKUP = {"certificate_backup": True}
+REVOKES = {"revoke_on_update": True}
+REVOKES_HERE = {**REVOKES, "certificate_dir": Path("/certificates")}
+RENEW = {"key_renewal": KeyRenewal.RENEW}
+DEVICE = {"device_key": True}
+ONE_MORE = {"san": "x.example.com"}
+OTHER_KEY = {"key_type": "rsa2048"}
+IMPORTED = {"imported": Imported(source="/a.pem", names=("example.com",), not_after=NOW + DAY, order_from=NOW + 1)}
+GIVEN_UP = {"given_up": "f", "given_up_at": NOW}
+# What follows are whole situations.
+GONE = {"wanted": None}
+NOT_THERE = {"present": None}
+LOST = {"disk": {"key": MISSING}}
+OLD = {"entry": GIVEN_UP, "disk": {"fingerprint": "e"}}
+UNSAVED = {"backed_up": True, "entry": {"unsaved": True}}
+UNCLEAR = {"unclear": "a typo"}
+IN_USE = {"in_use": {NAME: "/nginx.conf has its files: take them out there"}}
+SHARED = {"elsewhere": {NAME: {"b": "f"}}}
+AS_BEFORE = {"entry": {"asked": wish_of(CommonSection(certificate_deploy=True), WANTED)}}
+UNSURE = {"elsewhere": {NAME: Unknown("timed out")}}
+PULLED = {"pull": True}
+CLEANED = {**GONE, **NOT_THERE, **PULLED, "cleanup": True}
+SILENT = {"server": Unknown("timed out")}
+BY_HAND = f"if no service on any host uses the certificate any more, run: acme-manager-client delete {NAME}$"
+
+
+def beside(state: NeighbourState) -> Changes:
+    """Another configuration lists it, too."""
+    return {"neighbours": [Neighbour(path="/other.yml", state=state, listed=frozenset({NAME}))]}
+
+
+ORPHAN = beside(NeighbourState.GONE)
+
+
+@pytest.mark.parametrize(
+    ("expected", "reason", "changes"),
+    [
+        ("keep", "^up to date$", {}),
+        # It is not on the server.
+        ("create", "does not exist on the server", NOT_THERE),
+        ("create new_key", "", {**NOT_THERE, "disk": None}),
+        ("create new_key", "", {**NOT_THERE, "disk": OTHER_KEY}),
+        ("create new_key", "", {**NOT_THERE, "wanted": RENEW}),
+        ("create", "", {**NOT_THERE, "wanted": RENEW, "common": NO_KEYS}),
+        ("keep blocked", "there is no key file", {**NOT_THERE, "disk": None, "common": NO_KEYS}),
+        ("create new_key", "", {**NOT_THERE, "disk": None, "common": NO_KEYS, "wanted": DEVICE}),
+        ("create final", "", {**NOT_THERE, **UNCLEAR}),
+        ("keep blocked", "can't be read", {**NOT_THERE, "disk": {"key": UNREADABLE}}),
+        # It was imported, and is not due.
+        ("keep", "^imported from /a.pem, valid until 2001-09-10; .* on 2001-09-09$", {**NOT_THERE, "entry": IMPORTED}),
+        ("keep", "^imported", {**NOT_THERE, "entry": IMPORTED, "disk": OTHER_KEY}),
+        ("keep", "^up to date$", {"entry": IMPORTED}),
+        ("repair", "^0644$", {**NOT_THERE, "entry": IMPORTED, "disk": {"untidy": "0644"}}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"key_fits": False}}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"fingerprint": "e"}}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "wanted": ONE_MORE}),
+        ("create new_key", "", {**NOT_THERE, "entry": IMPORTED, "wanted": OTHER_KEY}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "due": NAME}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "now": NOW + 1}),
+        # It is there, but another one.
+        ("remake", "^san changed$", {"wanted": ONE_MORE}),
+        ("remake final", "^san changed$", {"present": ONE_MORE}),
+        ("remake final", "^domain changed$", {"present": {"domain": "example.org"}}),
+        ("keep", "", {"wanted": {"san": "b.org,a.org"}, "present": {"san": "a.org, B.org", "domain": "Example.COM"}}),
+        ("remake", "^days changed$", {"common": {"cert_days": 30}}),
+        ("keep", "", {"common": {"cert_days": 30}, "wanted": {"days": 60}, "present": {"days": 60}}),
+        ("remake new_key", "^bundle, san, key_type ch", {"wanted": {**ONE_MORE, **OTHER_KEY, "bundle": True}}),
+        ("keep", "", {"wanted": OTHER_KEY, "present": {"key_type": ""}}),
+        ("remake new_key", "", {"wanted": {**ONE_MORE, **RENEW}}),
+        ("remake new_key", "", {"wanted": ONE_MORE, "disk": None}),
+        ("remake new_key", "", {"wanted": ONE_MORE, "disk": None, "common": BACKUP}),
+        ("remake", "", {"wanted": ONE_MORE, "disk": None, "common": {**NO_FILES, **BACKUP}}),
+        ("remake new_key", "^the server requires a new key$", {"present": {"new_key_wanted": True}}),
+        ("change", "^renewal_days, labels changed$", {"wanted": {"labels": "a=b", "renewal_days": "20"}}),
+        # Its key is elsewhere.
+        ("keep blocked", "its private key would be lost", {"common": NO_FILES}),
+        ("keep", "certificate_deploy is false", {"common": {**NO_FILES, **BACKUP}}),
+        ("fetch", "key has not been backed up", {"common": {**NO_FILES, **BACKUP}, "disk": {"awaited": True}}),
+        ("keep", "private key is on the device", {"wanted": DEVICE, "disk": None}),
+        ("keep", "private key is on the device", {"wanted": DEVICE, "disk": None, "common": NO_FILES}),
+        (
+            "remake new_key",
+            "older version than the device",
+            {"wanted": DEVICE, "present": {"issued_at": 1}, "entry": {"issued_at": 2}},
+        ),
+        ("keep", "", {"wanted": DEVICE, "present": {"issued_at": 2}, "entry": {"issued_at": 2}}),
+        ("keep", "", {"wanted": DEVICE, "entry": {"issued_at": 2}}),
+        ("keep", "", {"wanted": DEVICE, "present": {"issued_at": 1}, "entry": {"issued_at": int((NOW + 301) * 1000)}}),
+        ("keep", "", {"wanted": DEVICE, "present": {"issued_at": 1}, "entry": None}),
+        ("keep", "", {"present": {"issued_at": 1}, "entry": {"issued_at": 2}}),
+        # Its files are not as they should be.
+        ("keep blocked", "can't be read: denied$", {"disk": {"chain": UNREADABLE, "trouble": "denied"}}),
+        ("fetch", "the certificate file is missing", {"disk": {"certificate": MISSING}}),
+        ("fetch", "different version", {"disk": {"fingerprint": "e", "key_fits": False}}),
+        ("remake new_key", "^the key is missing, and there is no backup$", LOST),
+        ("restore", "^the key is missing$", {**LOST, "common": BACKUP}),
+        ("restore", "^the key is missing$", {**LOST, "present": {"quoted_csr": quoted("")}}),
+        ("remake", "^the key does not match the certificate, and", {"disk": {"key_fits": False}}),
+        ("remake", "^the key does not match", {"disk": {"key_fits": False, "certificate": MISSING}}),
+        ("remake new_key", "^the key does not match", {"disk": {"key_fits": False, **OTHER_KEY}}),
+        ("fetch", "^the chain file is missing$", {"disk": {"chain": MISSING}}),
+        ("keep", "", {"disk": {"chain": MISSING}, "wanted": {"bundle": True}, "present": {"bundle": True}}),
+        ("repair", "must be created: jks, der$", {"wanted": {"formats": (Format.JKS, Format.DER)}}),
+        (
+            "repair",
+            "^0644$",
+            {"disk": {"untidy": "0644", "formats": {Format.JKS}}, "wanted": {"formats": (Format.JKS,)}},
+        ),
+        # A backup has failed.
+        ("fetch", "certificate has not been backed up yet", UNSAVED),
+        ("keep", "", {"entry": {"unsaved": True}}),
+        ("keep", "", {"backed_up": True}),
+        ("keep", "", {"backed_up": True, "entry": None}),
+        ("change", "", {**UNSAVED, "wanted": {"labels": "a=b"}}),
+        ("keep blocked", "", {**UNSAVED, "disk": {"key": UNREADABLE}}),
+        ("keep", "", {**UNSAVED, **GONE, **PULLED}),
+        # What the server has was rolled back.
+        ("keep blocked", "rolled back because post_cmd_run", OLD),
+        ("keep blocked", "rolled back", {"entry": GIVEN_UP, **LOST, "common": BACKUP}),
+        ("fetch", "^the installed version ends$", {**OLD, "unfit": {NAME: "ends"}}),
+        ("fetch", "", {**OLD, "forced": True}),
+        ("fetch", "", {"entry": None, "disk": {"fingerprint": "e"}}),
+        ("fetch", "", {**OLD, "now": NOW + DAY}),
+        ("fetch", "", {**OLD, "present": {"fingerprint": "g"}}),
+        ("remake", "", {"entry": GIVEN_UP, "wanted": ONE_MORE}),
+        # A new one may be a mistake.
+        (
+            "keep blocked",
+            "^san changed, but .* x.example.com would be removed from the certificate and a typo$",
+            {"present": ONE_MORE, **UNCLEAR},
+        ),
+        ("keep blocked", "old certificate would be revoked and", {"wanted": ONE_MORE, **UNCLEAR, "common": REVOKES}),
+        ("remake", "", {"wanted": ONE_MORE, **UNCLEAR}),
+        ("remake final", "", {"wanted": ONE_MORE, "common": REVOKES}),
+        ("remake final", "", {"wanted": ONE_MORE, "common": REVOKES_HERE, "entry": None}),
+        ("remake final", "", {"wanted": ONE_MORE, "common": REVOKES_HERE, "disk": {"fingerprint": ""}}),
+        ("remake spared", "", {"wanted": ONE_MORE, "common": REVOKES_HERE, "disk": {"fingerprint": ""}, "entry": None}),
+        (
+            "remake final",
+            "",
+            {"wanted": ONE_MORE, "common": REVOKES_HERE | NO_FILES | BACKUP, "disk": None, "entry": None},
+        ),
+        ("remake new_key spared", "", {"present": {"new_key_wanted": True}, **UNCLEAR, "common": REVOKES}),
+        ("remake new_key", "", {"present": {"new_key_wanted": True}, **UNCLEAR}),
+        ("restore", "", {**LOST, "common": {**REVOKES, **BACKUP}}),
+        (
+            "keep blocked",
+            "and /other.yml lists the same certificate$",
+            {"present": ONE_MORE, **beside(NeighbourState.PRESENT)},
+        ),
+        ("remake final", "", {"present": ONE_MORE, **ORPHAN}),
+        # Other hosts list it.
+        ("remake", "^san changed$", {"wanted": ONE_MORE, "elsewhere": {NAME: {}}}),
+        ("remake", "^san changed$", {"wanted": ONE_MORE, **UNSURE}),
+        ("remake", "^san changed$", {"wanted": ONE_MORE, **SHARED}),
+        ("remake final", "", {"present": ONE_MORE, **SHARED}),
+        ("keep blocked", "^the host b lists .*, and san on the server", {"present": ONE_MORE, **AS_BEFORE, **SHARED}),
+        ("fetch", "different", {"present": {**ONE_MORE, "fingerprint": "g"}, **AS_BEFORE, **SHARED}),
+        ("keep", "^the host b lists .*, and labels on the", {"present": {"labels": "a=b"}, **AS_BEFORE, **SHARED}),
+        ("change", "^labels changed$", {"present": {"labels": "a=b"}, **AS_BEFORE, "elsewhere": {NAME: {}}}),
+        (
+            "remake new_key final",
+            "; the host b uses the old certificate, .* certificate_backup is set on both hosts$",
+            {"present": {**ONE_MORE, "new_key_wanted": True}, **SHARED},
+        ),
+        ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "common": BACKUP, **SHARED}),
+        ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "elsewhere": {NAME: {"b": "e"}}}),
+        ("keep", "^up to date$", {**SHARED, **IN_USE}),
+        # The configuration does not list it.
+        ("delete final", "^the certificate is no longer in the configuration$", GONE),
+        ("remove final", "and not on the server either$", {**GONE, **NOT_THERE}),
+        ("keep", "because this agent did not create it$", {**GONE, "entry": {"ours": False}}),
+        ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}}),
+        ("keep", "did not create it", {**GONE, **beside(NeighbourState.MOVED)}),
+        (
+            "keep blocked held",
+            "^the certificate belongs to /other.yml, which uses",
+            {**GONE, **beside(NeighbourState.PRESENT)},
+        ),
+        ("keep blocked held", f"configuration file /other.yml, .*; {BY_HAND}", {**GONE, **ORPHAN}),
+        (
+            "delete final",
+            "",
+            {**GONE, "neighbours": [Neighbour(path="/other.yml", state=NeighbourState.PRESENT, listed=frozenset())]},
+        ),
+        ("keep blocked held", "not in the configuration, but is kept because a typo$", {**GONE, **UNCLEAR}),
+        ("keep blocked held", f"lists no certificates at all; {BY_HAND}", {**GONE, "alone": True}),
+        (
+            "keep blocked held",
+            f"the configuration lists 'shop' in its place, .*; {BY_HAND}",
+            {**GONE, "entry": {"replaced_by": "shop"}},
+        ),
+        (
+            "keep blocked held",
+            "^the certificate is no longer .*, but /nginx.conf has its files: take them out there$",
+            {**GONE, **IN_USE},
+        ),
+        ("keep blocked held", f"whether another host uses it: timed out; {BY_HAND}", {**GONE, **UNSURE}),
+        ("keep blocked held", "no longer .*, but the host b still lists it: .* from b, ", {**GONE, **SHARED}),
+        ("keep blocked held", "no longer .*, but the host b", {**GONE, **UNCLEAR, **SHARED}),
+        ("keep blocked held", "is not in .* because a typo", {**GONE, **UNCLEAR, "elsewhere": {NAME: Unknown("")}}),
+        ("delete final", "", {**GONE, "elsewhere": {NAME: {}}}),
+        (
+            "keep",
+            "configuration, but 1 deletions are due at once, more than -client.max-deletions=0 allows",
+            {**GONE, "max_deletions": 0},
+        ),
+        ("keep", "because a typo", {**GONE, "max_deletions": 0, **UNCLEAR}),
+        # Files are cleaned up.
+        ("keep", "", {"cleanup": True}),
+        ("remove final", "is neither on", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
+        (
+            "keep blocked held",
+            f"lists no certificates at all, .*; {BY_HAND}",
+            {**GONE, **NOT_THERE, "alone": True, "cleanup": True, **PULLED},
+        ),
+        ("keep blocked held", "because a typo$", {**CLEANED, **UNCLEAR}),
+        ("remove final", "", CLEANED),
+        ("keep", "but 1 del", {**CLEANED, "max_deletions": 0}),
+        ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
+        # Only what the server has is installed.
+        ("keep", "^up to date$", {**PULLED, **GONE}),
+        ("keep", "^up to date, but the certificate lacks x.org, y.org: ", {**PULLED, "wanted": {"san": "y.org,x.org"}}),
+        (
+            "fetch",
+            "^the certificate file is missing$",
+            {**PULLED, "wanted": ONE_MORE, "disk": {"certificate": MISSING}},
+        ),
+        (
+            "keep blocked",
+            ": denied$",
+            {**PULLED, "wanted": ONE_MORE, "disk": {"key": UNREADABLE, "trouble": "denied"}},
+        ),
+        ("restore", "", {**PULLED, **LOST}),
+        ("nothing", "", {**PULLED, "present": {"acme_account": "caddy"}}),
+        ("nothing", "", {**PULLED, "wanted": DEVICE}),
+        ("keep blocked", f"no longer lists .*; {BY_HAND}", {**PULLED, **NOT_THERE}),
+        ("keep", "^the certificate is not on the server", {**PULLED, **NOT_THERE, "entry": None}),
+        ("nothing", "", {**PULLED, **NOT_THERE, **GONE}),
+        ("keep", "^up to date$", {**PULLED, **IN_USE}),
+        ("keep", "^up to date$", {**PULLED, **IN_USE, **GONE}),
+        ("keep blocked", "no longer lists", {**PULLED, **IN_USE, **NOT_THERE}),
+        (
+            "keep blocked held",
+            "no longer lists .*, but /nginx.conf has",
+            {**PULLED, **IN_USE, **NOT_THERE, **GONE},
+        ),
+        (
+            "nothing",
+            "",
+            {**PULLED, **IN_USE, **NOT_THERE, **GONE, **ORPHAN},
+        ),
+        # The server does not answer.
+        ("keep", "could not be fetched: timed out$", {**SILENT, "disk": None}),
+        ("keep", "could not be fetched", {**SILENT, **GONE}),
+        ("keep", "could not be fetched", {**SILENT, **GONE, "entry": None, **PULLED}),
+        ("nothing", "", {**SILENT, "disk": None, **PULLED}),
+    ],
+)
+def test_each_situation_has_its_step(expected: str, reason: str, changes: dict[str, Any]) -> None:
+    given = situation(**changes)
+    step = step_for(NAME, given)
+    assert in_short(step) == expected
+    if step:
+        assert re.search(reason, step.reason)
+        assert str(step) == f"{step.action} {NAME}: {step.reason}"
+        assert step.present == given.subject(NAME).present
+
+
+MONTH = 30 * DAY
+
+
+@pytest.mark.parametrize(
+    ("recorded", "servers", "expected"),
+    [
+        (0.0, None, (StepKind.SCHEDULE, NOW + 50)),
+        (0.0, NOW + 300, (StepKind.SCHEDULE, NOW + 50)),
+        (0.0, NOW + 301, (StepKind.SCHEDULE, NOW + 351)),
+        (0.0, NOW - 301, (StepKind.SCHEDULE, NOW + 50)),
+        (NOW + 1, None, (StepKind.SCHEDULE, NOW + 1)),
+        (NOW, None, (StepKind.DELETE, 0.0)),
+        (1.0, None, (StepKind.DELETE, 0.0)),
+        (NOW, NOW - 301, (StepKind.SCHEDULE, NOW)),
+        (NOW, NOW + 301, (StepKind.DELETE, 0.0)),
+        (NOW + 50 + MONTH, None, (StepKind.SCHEDULE, NOW + 50 + MONTH)),
+        (NOW + 51 + MONTH, None, (StepKind.SCHEDULE, NOW + 50)),
+    ],
+)
+def test_a_deletion_is_due_by_both_clocks_but_waits_for_no_date_of_a_wrong_one(
+    recorded: float, servers: float | None, expected: tuple[StepKind, float]
+) -> None:
+    entry, common = {"delete_from": recorded}, {"delay_before_delete": 50.0}
+    step = step_for(NAME, situation(common, wanted=None, entry=entry, server_now=servers))
+    assert step is not None
+    assert (step.action, step.at) == expected
+
+
+@pytest.mark.parametrize(
+    ("new", "alone", "suspected"),
+    [
+        ({"name": "shop", "domain": "example.com"}, False, True),
+        ({"name": "shop", "domain": "another.net", "san": "example.com"}, False, True),
+        ({"domain": "exmaple.com"}, False, True),
+        ({"domain": "another.net"}, False, False),
+        ({"domain": "another.net"}, True, True),
+    ],
+)
+def test_a_certificate_stays_if_the_configuration_has_got_another_that_may_be_meant(
+    new: dict[str, str], alone: bool, suspected: bool
+) -> None:
+    one = WantedCertificate(**{"issuer": "ca", **new})
+    given = situation(wanted=None, alone=alone)
+    config = attrs.evolve(given.config, certificates=(*given.config.certificates, one))
+    record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, ours=False)}
+    for listed in (given.listed, frozenset()):  # if it is not known what was listed, the record says it
+        step = step_for(NAME, replace(given, config=config, listed=listed, record=record))
+        assert step is not None
+        assert (in_short(step), step.replaced_by) == (
+            ("keep blocked held", one.identity) if suspected else ("delete final", "")
+        )
+    others = step_for(NAME, replace(given, config=config, **ORPHAN))
+    assert others is not None
+    assert others.replaced_by == ""
+
+
+def test_all_deletions_are_made_or_none_if_there_are_too_many() -> None:
+    given = situation(wanted=None)
+    second, foreign = attrs.evolve(ENTRY, domain="b.org"), replace(PRESENT, domain="c.org")
+    given = replace(given, record={NAME: ENTRY, "ca/b.org": second}, server={**given.server, "ca/c.org": foreign})
+    held = ["keep", "keep", "keep blocked held", "keep blocked held"]
+    assert [in_short(step) for step in plan(given)] == held  # one at a time, unless told otherwise
+    assert "2 deletions are due at once, more than -client.max-deletions=1 allows" in plan(given)[-1].reason
+    for enough in (2, None):
+        deletions = [in_short(step) for step in plan(replace(given, max_deletions=enough))][2:]
+        assert deletions == ["delete final", "remove final"]
+
+
+ISSUED, ONE_DAY = datetime(2026, 1, 1, tzinfo=UTC), timedelta(1)
+SINCE = int(ISSUED.timestamp() * 1000)
+
+
+def dated(begins: int, ends: int) -> str:
+    """A certificate that is valid from one day to another, counted from when ours was issued."""
+    return pem(ends * ONE_DAY, (ends - begins) * ONE_DAY, now=ISSUED)
+
+
+OURS = dated(0, 90)
+RECORDED = attrs.evolve(ENTRY, issued_at=SINCE + 5, fingerprint=fingerprint(OURS))
+
+
+def from_server(cert: str, issued_at: int) -> StoredCertificate:
+    return StoredCertificate(certificate=Certificate(issued_at=issued_at), cert=cert)
+
+
+@pytest.mark.parametrize(
+    ("begins", "issued_at", "entry", "older"),
+    [
+        (0, SINCE - 1, None, True),
+        (0, SINCE, None, False),
+        (0, 1, None, True),
+        (0, 0, None, False),  # the Go program does not say when
+        (-1, 1, None, True),
+        (1, 1, None, False),
+        (0, SINCE + 4, RECORDED, True),
+        (0, SINCE + 5, RECORDED, False),
+        (0, SINCE + 4, attrs.evolve(RECORDED, fingerprint="f"), False),
+        (0, SINCE - 1, attrs.evolve(RECORDED, issued_at=0), True),
+    ],
+)
+def test_the_server_has_an_older_version_if_its_clock_and_the_dates_of_the_ca_say_so(
+    begins: int, issued_at: int, entry: KnownCertificate | None, older: bool
+) -> None:
+    assert is_older(from_server(dated(begins, 90), issued_at), OURS, entry, ISSUED) is older
+
+
+def test_a_version_that_has_expired_is_older_than_one_that_has_not() -> None:
+    for theirs, ours, day, older in [(80, 90, 79, False), (80, 90, 80, True), (80, 90, 90, False), (90, 80, 80, False)]:
+        assert is_older(from_server(dated(1, theirs), SINCE), dated(0, ours), None, ISSUED + day * ONE_DAY) is older
+    assert not is_older(from_server(OURS, 1), OURS, None, ISSUED + 90 * ONE_DAY)
+    assert not is_older(from_server(OURS, 1), "no certificate", None, ISSUED)

@@ -1,0 +1,131 @@
+"""`acme-manager-client report`: certificates in files, by hand and as the hook of certspotter."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+import attrs
+import pytest
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
+from cryptography.hazmat.primitives.serialization.pkcs12 import serialize_key_and_certificates
+
+from acme_manager.agent.adopt import find
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.server.client import ManagerRefused, ManagerUnavailable
+from acme_manager.agent.subcommands import Subcommands
+from acme_manager.errors import NotFound
+from tests.unit.agent.world import Host, host
+from tests.unit.domain.test_pem_files import BEGIN, CHAIN, KEY, LEAF, made, pem, scan
+
+__all__ = ["host"]
+
+EVENT = {"EVENT": "discovered_cert", "LOG_URI": "https://log.example/2026/", "ENTRY_INDEX": "7", "SUMMARY": "found"}
+
+
+async def report(host: Host, *names: str, **environ: str) -> int:
+    runner = attrs.evolve(host.runner(), environ=environ)
+    return await Subcommands(runner=runner).run("report", names)
+
+
+def told(host: Host) -> list[tuple[str, str]]:
+    return [(one["place"], one["file"].partition(":")[2]) for one in host.server.found["found"]]
+
+
+async def test_a_folder_tells_each_certificate_once_with_the_file_in_use(host: Host) -> None:
+    live, archive = host.folder / "letsencrypt/live", host.folder / "letsencrypt/archive"
+    for folder in (live, archive):
+        folder.mkdir(parents=True)
+    (archive / "cert1.pem").write_text(pem(LEAF))
+    (archive / "cert0.pem").write_text(pem(made("www.example.com", "www.example.com", by="E7", serial=76)))
+    (live / "README").write_text("no certificate")
+    (live / "cert.pem").symlink_to(archive / "cert1.pem")
+    (live / "fullchain.pem").write_text(CHAIN)
+    assert await report(host, str(host.folder / "letsencrypt")) == OK
+    assert told(host) == [("", str(live / "cert.pem"))]
+
+
+async def test_what_can_not_be_read_is_told_and_the_others_are_reported(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    found, odd, over = (host.folder / name for name in ("scan.xml", "odd", "over"))
+    found.write_text(scan(pem(made("printer.example.com"))))
+    odd.write_text("nonsense")
+    over.write_text(pem(made("old.example.com", ends=BEGIN + timedelta(days=1))))
+    host.clock.at = BEGIN + timedelta(days=2)
+    assert await report(host, str(odd), str(over), str(found)) == INCOMPLETE
+    assert told(host) == [("10.0.0.4:443", "")]
+    problems = capsys.readouterr().err
+    assert f"{odd}: the file contains no certificate in PEM, DER, PKCS#7 or PKCS#12 format" in problems
+    assert f"{over}: the file contains only certificates that have expired" in problems
+    with pytest.raises(NotFound, match="specify files"):
+        await report(host)
+
+
+async def test_a_folder_that_can_not_be_read_is_not_taken_for_an_empty_one(
+    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (host.folder / "live").mkdir()
+    (host.folder / "cert.pem").write_text(pem(LEAF))
+    scandir = os.scandir
+
+    def scan_as_nobody(folder: str) -> object:
+        if "live" in str(folder):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), folder)
+        return scandir(folder)
+
+    monkeypatch.setattr(os, "scandir", scan_as_nobody)
+    assert await report(host, str(host.folder)) == OK
+    assert await report(host, str(host.folder / "live")) == INCOMPLETE
+    assert capsys.readouterr().err == 2 * f"{host.folder}/live: Permission denied\n"
+    assert find(host.folder).troubles == [f"{host.folder}/live: Permission denied"]
+
+
+async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_server_is_down(
+    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saved = host.folder / "saved.pem"
+    saved.write_text(CHAIN)
+    state = {"CERTSPOTTER_STATE_DIR": str(host.folder / "certspotter")}
+    queue = host.folder / "certspotter/acme-manager-queue"
+    assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
+    assert host.server.found["by"] == "certspotter"
+    assert told(host) == [("https://log.example/2026#7", str(saved))]
+    assert await report(host, **state, EVENT="error", SUMMARY="a log is down") == OK
+    assert "a log is down" in capsys.readouterr().err
+
+    async def refuse(_: Any, __: Mapping[str, Any]) -> None:
+        raise error
+
+    with monkeypatch.context() as patched:
+        patched.setattr(type(host.server), "tell_found", refuse)
+        error: Exception = ManagerRefused("there is no room", 400)
+        assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
+        assert not queue.exists()
+        for error in (ManagerRefused("token expired", 401), ManagerUnavailable("no server answered")):
+            assert await report(host, **state, **EVENT | {"ENTRY_INDEX": "8"}, CERT_FILENAME=str(saved)) == OK
+            assert f"{error}. The report is queued in {queue}" in capsys.readouterr().err
+        with pytest.raises(ManagerUnavailable):
+            await report(host, **state)
+    assert await report(host, **state) == OK
+    assert told(host) == [("https://log.example/2026#8", str(saved))]
+    assert [*queue.iterdir()] == []
+
+
+async def test_protected_keystore_in_a_folder_is_named_and_read_with_its_password(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keystore = host.folder / "export/site.pfx"
+    keystore.parent.mkdir()
+    keystore.write_bytes(serialize_key_and_certificates(b"site", KEY, LEAF, None, BestAvailableEncryption(b"secret")))
+    assert await report(host, str(keystore.parent)) == INCOMPLETE
+    errors = capsys.readouterr().err
+    assert f"{keystore}: the file is a PKCS#12 keystore that is protected by a password" in errors
+    assert "-password-file" in errors
+    (host.folder / "password").write_text("secret\n")
+    flags = attrs.evolve(host.runner().flags, password_file=str(host.folder / "password"))
+    assert await Subcommands(runner=attrs.evolve(host.runner(), flags=flags)).run("report", [str(keystore)]) == OK
+    assert told(host) == [("", str(keystore))]

@@ -1,0 +1,138 @@
+"""The server's storage or a host's disk goes back in time: nobody loses what is newer, and renewals go on."""
+
+from __future__ import annotations
+
+import shutil
+from datetime import timedelta
+from typing import Any
+
+import attrs
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.domain.keys import fingerprint
+from tests.unit.agent.test_run import NAME, WWW, installed
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+
+async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
+    """Have a certificate replaced, and then the server's storage restored. Return what the host has."""
+    await host.run()
+    snapshot = dict(host.server.kept)
+    if new_key:
+        (host.certificates / f"{NAME}.key").unlink()
+    else:
+        host.server.renew_by_itself(NAME)
+    assert (await host.run()).code == OK
+    host.server.kept = snapshot
+    host.server.calls.clear()
+    return installed(host)
+
+
+@pytest.mark.parametrize("change", [{}, {"labels": "team=web"}])
+@pytest.mark.parametrize("new_key", [False, True])
+async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_same_key(
+    host: Host, change: dict[str, Any], *, new_key: bool
+) -> None:
+    host.configure(WWW)
+    newer, key = await _replaced(host, new_key=new_key)
+    host.configure(WWW | change)
+
+    host.server.failing = True
+    assert (await host.run()).code == INCOMPLETE
+    assert installed(host) == (newer, key)
+
+    host.server.failing = False
+    assert (await host.run()).code == OK
+    latest, same = installed(host)
+    assert same == key
+    assert fingerprint(latest) == host.server.kept[NAME].certificate.fingerprint != fingerprint(newer)
+    calls = len(host.server.calls)
+    assert (await host.run()).code == OK
+    assert installed(host) == (latest, key)
+    assert "renew" not in host.server.calls[calls:]
+
+
+async def test_in_pull_mode_a_newer_certificate_is_kept_until_somebody_renews_the_server_s(host: Host) -> None:
+    host.configure(WWW, backup=True)
+    await host.run()
+    newer = await _replaced(host, new_key=False)
+    outcome = await host.run(pull_only=True)
+    assert outcome.code == INCOMPLETE
+    assert "the server has an older version of the certificate" in outcome.problems[0]
+    assert installed(host) == newer
+    assert host.server.calls == []
+    latest = host.server.renew_by_itself(NAME).cert
+    assert (await host.run(pull_only=True)).code == OK
+    assert installed(host)[0] == latest
+
+
+async def test_a_certificate_that_has_run_out_replaces_none_that_is_valid(host: Host) -> None:
+    host.configure(WWW)
+    await host.run()
+    old = host.server.kept[NAME]
+    host.server.ahead = timedelta(days=10)
+    host.clock.at += host.server.ahead
+    host.server.renew_by_itself(NAME)
+    await host.run()
+    newer = installed(host)
+    host.server.kept[NAME] = attrs.evolve(old, certificate=replace(old.certificate, issued_at=0))  # as the Go program's
+    host.clock.at += timedelta(days=81)
+    host.server.failing = True
+    assert (await host.run()).code == INCOMPLETE
+    assert installed(host) == newer
+    host.clock.at += timedelta(days=10)  # there is nothing left to lose
+    await host.run()
+    assert installed(host)[0] == old.cert
+
+
+async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(host: Host) -> None:
+    host.configure(WWW)
+    host.server.issued += 10**9
+    await host.run()
+    host.server.issued -= 10**9
+    host.server.ahead = timedelta(days=1)  # the CA's dates go on
+    host.clock.at += host.server.ahead
+    latest = host.server.renew_by_itself(NAME).cert
+    assert (await host.run()).code == OK
+    assert installed(host)[0] == latest
+    assert host.server.calls == ["create"]
+
+
+async def test_a_host_whose_disk_comes_back_with_an_earlier_key_gets_a_certificate_for_that_in_time(host: Host) -> None:
+    host.configure(WWW, revoke_on_update=True)
+    await host.run()
+    before = installed(host)
+    host.certificates.rename(host.folder / "disk")
+    assert (await host.run()).code == OK  # with a new key, as the disk was not mounted
+    shutil.rmtree(host.certificates)
+    (host.folder / "disk").rename(host.certificates)
+    for other, why in (({"another": ""}, "because another requests the same"), ({}, "will be ordered on 2026-02-15")):
+        host.server.others = other
+        assert why in (await host.run()).problems[0]
+        assert installed(host) == before
+    host.clock.at += timedelta(days=45)
+    assert (await host.run()).code == OK
+    latest, key = installed(host)
+    assert (fingerprint(latest), key) == (host.server.kept[NAME].certificate.fingerprint, before[1])
+    assert (await host.run()).code == OK
+    assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])
+
+
+async def test_a_file_that_somebody_gets_back_from_a_backup_is_written_again(host: Host) -> None:
+    host.configure({**WWW, "formats": ["fullchain", "combined", "der", "pkcs12", "jks"], "format_password": "secret"})
+    await host.run()
+    endings = ("fullchain.pem", "combined.pem", "der", "p12", "jks")
+    files = [host.certificates / f"{NAME}.{one}" for one in endings]
+    before = [one.read_bytes() for one in files]
+    host.server.renew_by_itself(NAME)
+    assert (await host.run()).code == OK
+    for file, old in zip(files, before, strict=True):
+        file.write_bytes(old)  # as `cp` does, through the link
+        [done] = (await host.run()).done
+        assert done.step.reason == f"{file.name} does not have the expected certificate"
+        [done] = (await host.run()).done
+        assert (done.step.reason, file.read_bytes() != old) == ("up to date", True)

@@ -1,0 +1,141 @@
+"""Hosts with one `certificate_dir`, on a network drive: each looks after its own services."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from acme_manager.agent import hooks
+from acme_manager.agent.apply import StepRunner
+from acme_manager.agent.context import Tools
+from acme_manager.agent.files.certificate_files import CertificateFiles
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.domain.chain import Parts
+from tests.fakes.crl_ca import CrlCa
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
+NAME = "ca/www.example.com"
+
+
+@pytest.fixture
+def told(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """Run the agent of a host; return its exit code, and of which hosts services have been reloaded since the last."""
+
+    async def run_on(name: str, *, trust: tuple[str, ...] = (), then: str = "true", **more: Any) -> tuple[int, str]:
+        file = host.folder / "told"
+        file.write_text("")
+        host.clock.at += timedelta(minutes=1)
+        monkeypatch.setattr(socket, "gethostname", lambda: name)
+        command = f"sh -c 'echo {name} >> {file}; {then}'"
+        host.configure(
+            {**WWW, **more}, cmd_enabled=True, post_cmd_run=command, trust=list(trust), revoke_on_update=True
+        )
+        code = (await host.run()).code
+        return code, file.read_text().replace("\n", " ").strip()
+
+    return run_on
+
+
+async def test_each_reloads_its_services_once_when_another_has_changed_their_files(
+    host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert await told("a") == (OK, "a")
+    await told("b")
+    assert [await told("a"), await told("b")] == [(OK, "")] * 2
+    host.server.renew_by_itself(NAME)
+    assert [await told("b"), await told("a"), await told("a"), await told("b")] == [
+        (OK, "b"),
+        (OK, "a"),
+        *[(OK, "")] * 2,
+    ]
+
+    # One more file, and a list of a CA.
+    assert [await told("a", formats=["der"]), await told("b", formats=["der"])] == [(OK, "a"), (OK, "b")]
+    ca = CrlCa()
+    host.server.trust_bundle = ca.root, ca.crl(host.clock.at)
+    both = {"formats": ["der"], "trust": ("house",)}
+    assert [await told("b", **both), await told("a", **both), await told("b", **both)] == [
+        (OK, "b"),
+        (OK, "a"),
+        (OK, ""),
+    ]
+
+
+async def test_what_fails_on_one_is_repeated_there_alone(host: Host, told: Callable[..., Any]) -> None:
+    await told("a")
+    await told("b")
+    host.server.renew_by_itself(NAME)
+    assert [await told("a"), await told("b", then="false")] == [(OK, "a"), (COMMAND_FAILED, "b")]
+    assert [await told("a"), await told("b", then="false")] == [(OK, ""), (COMMAND_FAILED, "b")]
+    assert [await told("b"), await told("b")] == [(OK, "b"), (OK, "")]
+
+
+async def test_a_host_with_a_new_name_goes_on_with_what_was_left(host: Host, told: Callable[..., Any]) -> None:
+    assert await told("container1", then="false") == (COMMAND_FAILED, "container1")
+    assert [await told("container2"), await told("container3")] == [(OK, "container2"), (OK, "")]
+
+
+async def test_services_that_have_read_a_version_read_the_earlier_one_once_another_host_has_rolled_back(
+    host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await told("a", rollback=True)
+    await told("b")
+    command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), hooks.go_back
+
+    async def after_the_other(identity: str, tools: Tools) -> Parts | None:
+        assert await told("a") == (OK, "a")
+        monkeypatch.setattr(socket, "gethostname", lambda: "b")
+        return await go_back(identity, tools)
+
+    host.server.renew_by_itself(NAME)
+    monkeypatch.setattr(hooks, "go_back", after_the_other)
+    assert (await told("b", then=command, rollback=True))[0] == COMMAND_FAILED
+    assert host.text(f"{NAME}.crt") == old
+    assert [await told("a"), await told("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]
+
+
+@pytest.mark.parametrize("late", [False, True], ids=["after it", "when both install"])
+async def test_who_comes_second_with_the_same_version_leaves_the_first_alone(
+    host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, late: bool
+) -> None:
+    await told("a")
+    await told("b")
+    old = host.text(f"{NAME}.crt")
+    host.server.renew_by_itself(NAME)
+    agent, install = host.runner(), StepRunner._install
+
+    async def after_the_other(*what: Any) -> bool:
+        monkeypatch.setattr(StepRunner, "_install", install)
+        assert await told("a") == (OK, "a")
+        monkeypatch.setattr(socket, "gethostname", lambda: "b")
+        return await install(*what)
+
+    async with agent.view() as view:
+        if late:
+            monkeypatch.setattr(StepRunner, "_install", after_the_other)
+        else:
+            assert await told("a") == (OK, "a")
+        monkeypatch.setattr(socket, "gethostname", lambda: "b")
+        assert (await agent.carry_out(view)).code == OK
+        assert (host.folder / "told").read_text() == "a\nb\n"
+    assert [await told("a"), await told("b")] == [(OK, "")] * 2
+    assert CertificateFiles(common=view.tools.config.common, identity=NAME).previous() == old  # for a rollback
+
+
+async def test_the_old_version_is_revoked_once_the_services_of_all_have_the_new_one(
+    host: Host, told: Callable[..., Any]
+) -> None:
+    await told("a")
+    await told("b")
+    key = {"key_type": "ec384"}
+    assert [await told("a", **key), await told("a", **key)] == [(OK, "a"), (OK, "")]
+    assert host.server.revoked == []
+    assert [await told("b", **key), await told("a", **key)] == [(OK, "b"), (OK, "")]
+    assert host.server.revoked == ["www.example.com"]

@@ -1,0 +1,108 @@
+"""`acme-manager-client status`: its exit code, its table and its JSON."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from unittest.mock import AsyncMock
+
+import pytest
+
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.subcommands import Subcommands
+from acme_manager.agent.verification import services, verifier
+from acme_manager.agent.verification.listeners import Listener, Service
+from acme_manager.agent.verification.probe import Leaf
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+NAME = "ca/www.example.com"
+WWW = {"domain": "www.example.com", "issuer": "ca"}
+OTHER = {"domain": "other.test", "issuer": "ca"}
+
+
+async def status(host: Host, capsys, *names: str, **flags) -> tuple[int, str]:
+    capsys.readouterr()
+    code = await Subcommands(runner=host.runner(**flags)).run("status", names)
+    return code, capsys.readouterr().out
+
+
+def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    listener = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    served = Leaf.installed(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
+    monkeypatch.setattr(services, "listeners", lambda: [listener])
+    monkeypatch.setattr(services, "look", AsyncMock(return_value=served))
+    monkeypatch.setattr(verifier, "RELOAD", 0)
+
+
+async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_table(host: Host, monkeypatch, capsys):
+    host.configure(WWW, OTHER)
+    await host.run()
+    serve_installed_version(host, monkeypatch)
+    code, output = await status(host, capsys, NAME, json=True)
+    assert (code, json.loads(output)[0]["served"], json.loads(output)[0]["verification"]) == (OK, "yes", "current")
+
+    host.server.ahead += timedelta(days=1)
+    host.server.renew_by_itself(NAME)
+    assert (await host.run()).code == INCOMPLETE
+    code, output = await status(host, capsys)
+    table, details = output.split("\n\n")
+    assert code == INCOMPLETE
+    assert "outdated" in table
+    assert max(map(len, table.splitlines())) < 120
+    assert details.startswith(f"{NAME}: dovecot serves an outdated certificate for www.example.com")
+    assert "reload or restart dovecot" in details
+    assert json.loads((await status(host, capsys, NAME, json=True))[1])[0]["verification"] == "outdated"
+    assert (await status(host, capsys, "ca/other.test"))[0] == OK
+
+    reload = AsyncMock(return_value="")
+    monkeypatch.setattr(verifier, "run_command", reload)
+    monkeypatch.setattr(verifier, "remedy_for", AsyncMock(return_value="systemctl reload dovecot"))
+    host.configure(WWW, OTHER, cmd_enabled=True, reload=True)
+    await status(host, capsys)
+    reload.assert_not_called()
+
+
+async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: Host, monkeypatch, capsys):
+    host.configure(WWW)
+    await host.run()
+    serve_installed_version(host, monkeypatch)
+    host.clock.at += timedelta(days=91)
+    result = await host.run()
+    assert result.code == INCOMPLETE
+    assert f"acme-manager-client renew {NAME}" in result.problems[0]
+    code, output = await status(host, capsys, json=True)
+    assert (code, json.loads(output)[0]["verification"]) == (INCOMPLETE, "expired")
+
+
+async def test_failed_command_has_exit_code_5(host: Host, capsys):
+    host.configure(WWW, cmd_enabled=True, post_cmd_run="false")
+    assert (await host.run()).code == (await status(host, capsys))[0] == COMMAND_FAILED
+    host.configure(WWW, cmd_enabled=True, post_cmd_run="true")
+    assert (await host.run()).code == (await status(host, capsys))[0] == OK
+
+
+async def test_configuration_warning_is_printed_as_a_sentence_and_is_no_failure(host: Host, capsys):
+    host.configure(WWW, no_such_key=1)
+    assert (await host.run()).code == OK
+    capsys.readouterr()
+    assert await Subcommands(runner=host.runner()).run("status", ()) == OK
+    assert "warning: configuration warning about common.no_such_key: " in capsys.readouterr().err
+
+
+async def test_without_a_server_names_and_dates_come_from_the_files(host: Host, capsys):
+    host.configure(WWW | {"san": "api.example.com"}, OTHER)
+    await host.run()
+    host.server.away = True
+    code, output = await status(host, capsys)
+    assert code == UNREACHABLE
+    assert output.splitlines()[1].split() == [NAME, "api.example.com,www.example.com", "90", "yes"]
+    assert output.count("no server answered") == 1
+
+
+async def test_renew_says_that_a_run_installs_the_certificate(host: Host, capsys):
+    host.configure(WWW)
+    await host.run()
+    assert await Subcommands(runner=host.runner()).run("renew", [NAME]) == OK
+    assert f"{NAME} is not installed yet" in capsys.readouterr().err

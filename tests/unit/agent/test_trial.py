@@ -1,0 +1,61 @@
+"""An imported certificate is renewed before it is due, when somebody wants to know whether that will work."""
+
+from __future__ import annotations
+
+import pytest
+
+from acme_manager.agent.adopt import import_from
+from acme_manager.agent.run import OK
+from acme_manager.agent.subcommands import NotRenewed, Subcommands
+from tests.unit.agent.test_adopt import NEW, NOW, certbot
+from tests.unit.agent.world import Host, host
+
+__all__ = ["host"]
+
+WWW = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
+
+
+@pytest.fixture
+async def moved(host: Host) -> Host:
+    """A host whose certificate of certbot was imported."""
+    host.clock.at = NOW
+    host.configure(WWW, cmd_enabled=True, post_cmd_run=f"touch {host.folder}/reloaded")
+    certbot(host.folder / "letsencrypt")
+    assert (await import_from(host.runner(), host.folder / "letsencrypt"))[0] == OK
+    return host
+
+
+async def renew(host: Host, *, yes: bool = False) -> int:
+    return await Subcommands(runner=host.runner(yes=yes)).renew(["example.com"])
+
+
+async def test_it_is_ordered_installed_and_from_then_on_as_any_other(
+    moved: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert await renew(moved) == OK
+    assert "\nca/example.com renewed: expires" in capsys.readouterr().out
+    assert moved.text("ca/example.com.crt") == moved.server.kept["ca/example.com"].cert
+    assert (moved.folder / "reloaded").exists()
+    assert await renew(moved) == OK
+    assert moved.server.calls == ["create", "renew"]
+
+
+async def test_what_the_server_objects_to_is_ordered_only_with_yes(moved: Host) -> None:
+    moved.server.refusing = True
+    with pytest.raises(NotRenewed, match="preflight check failed: example"):
+        await renew(moved)
+    assert moved.server.calls == []
+    assert await renew(moved, yes=True) == OK
+
+
+@pytest.mark.parametrize(("trouble", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
+async def test_after_a_failure_all_is_as_before_and_no_run_orders_it_again(
+    moved: Host, trouble: str, words: str
+) -> None:
+    setattr(moved.server, trouble, True)
+    with pytest.raises(NotRenewed, match=words):
+        await renew(moved)
+    assert moved.text("ca/example.com.crt") == NEW
+    setattr(moved.server, trouble, False)
+    assert (await moved.run()).code == OK
+    assert moved.server.calls == ["create"]

@@ -1,0 +1,126 @@
+"""For random served certificates, verification agrees with what `openssl s_client -verify_hostname` concludes."""
+
+from __future__ import annotations
+
+import random
+import re
+import ssl
+import subprocess
+from collections import Counter
+from collections.abc import Collection
+from datetime import timedelta
+from functools import cache
+from pathlib import Path
+
+import pytest
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.agent.verification import services
+from acme_manager.agent.verification.installed import Installed
+from acme_manager.agent.verification.listeners import Listener, Service
+from acme_manager.agent.verification.probe import Leaf, ServiceCheck, hostnames, look, probe
+from acme_manager.domain.keys import common_name, key_to_pem
+from acme_manager.domain.verification import NameStatus, judge_name
+from acme_manager.util.clock import SystemClock
+from tests.unit.agent.verification.test_probe import no_haste, server
+
+__all__ = ["no_haste"]
+
+NAMES = ("example.test", "www.example.test", "shop.example.test", "*.example.test", "a.shop.example.test", "other.test")
+CA = "Test CA"
+# Error numbers of X509_verify_cert.
+EXPIRED, SELF_SIGNED, HOSTNAME_MISMATCH = 10, 18, 62
+
+
+@cache
+def key_of(kind):
+    if kind == "RSA":
+        return rsa.generate_private_key(65537, 2048)
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def issue(names: Collection[str], key_type: str, days: tuple[int, int], *, self_signed: bool = False) -> str:
+    """Return a certificate in PEM that is valid between these days from now. Without names, it is the CA's."""
+    subject = common_name("leaf" if names else CA)
+    begins, ends = (SystemClock().now() + timedelta(days=day) for day in days)
+    issuer = subject if self_signed else common_name(CA)
+    key = key_of(key_type)
+    builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begins, ends)
+    builder = builder.add_extension(x509.BasicConstraints(not names, None), critical=True)
+    if names:
+        builder = builder.add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
+    return builder.sign(key if self_signed else key_of(CA), SHA256()).public_bytes(Encoding.PEM).decode()
+
+
+def random_case(chance: random.Random) -> tuple[str, str, str]:
+    """Return the installed certificate, the served certificate, and the key type of the served certificate."""
+    names = chance.sample(NAMES, chance.randint(1, 3))
+    key_type = chance.choice(("RSA", "ECDSA"))
+    installed = issue(names, key_type, (-2, 80))
+    kind = chance.choice(("installed", "older", "older", "expired", "self-signed", "newer"))
+    if kind == "installed":
+        return installed, installed, key_type
+    served_names = {name for name in NAMES if chance.random() < (0.7 if name in names else 0.2)} or {"unrelated.test"}
+    served_key_type = chance.choice(("RSA", "ECDSA"))
+    days = {"expired": (-90, -1), "newer": (-1, 90)}.get(kind, (-60, 30))
+    served = issue(sorted(served_names), served_key_type, days, self_signed=kind == "self-signed")
+    return installed, served, served_key_type
+
+
+async def status_by_openssl(check: ServiceCheck, name: str, ca_file: Path, installed: Leaf) -> NameStatus:
+    command = ["openssl", "s_client", "-connect", str(check), "-servername", name, "-verify_hostname", name]
+    command += ["-CAfile", str(ca_file), "-no-CApath", "-no-CAstore"]
+    done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.STDOUT, check=False)
+    errors = {int(number) for number in re.findall(rb"verify error:num=(\d+)", done.stdout)}
+    assert errors <= {EXPIRED, SELF_SIGNED, HOSTNAME_MISMATCH}, done.stdout
+    if errors:
+        return NameStatus.EXPIRED if errors == {EXPIRED} else NameStatus.FOREIGN
+    # The client accepts the certificate, so only its identity and age are left to decide.
+    received = x509.load_pem_x509_certificate(done.stdout)
+    if received.fingerprint(SHA256()) == installed.fingerprint:
+        return NameStatus.CURRENT
+    return NameStatus.OUTDATED if received.not_valid_before_utc < installed.begins else NameStatus.FOREIGN
+
+
+@pytest.mark.parametrize(("seed", "cases"), [(1, 25), pytest.param(2, 200, marks=pytest.mark.long)])
+async def test_verification_agrees_with_openssl(
+    seed: int, cases: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chance = random.Random(seed)
+    ca_file = tmp_path / "ca.pem"
+    ca_file.write_text(issue((), CA, (-100, 100), self_signed=True))
+    monkeypatch.setattr(services, "_is_web", lambda port: True)
+    outcomes = Counter[NameStatus]()
+    for _ in range(cases):
+        installed_pem, served_pem, key_type = random_case(chance)
+        installed = Leaf.installed(installed_pem)
+        (tmp_path / "served.pem").write_text(served_pem + key_to_pem(key_of(key_type)))
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(tmp_path / "served.pem")
+        async with server(tls) as check:
+            expected = {}
+            for name in hostnames(installed.names):
+                expected[name] = await status_by_openssl(check, name, ca_file, installed)
+                status = judge_name(name, await look(check, name), installed, SystemClock().now())
+                assert status == expected[name], (name, served_pem)
+            outcomes.update(expected.values())
+
+            # Starting a program for the other key type is the slowest part, and has a test of its own.
+            monkeypatch.setattr("acme_manager.agent.verification.probe.shown_by_any_version", no_such_certificate)
+            result = await probe(check, installed_pem, name=min(installed.names), patience=0)
+            assert result.ok == (set(expected.values()) == {NameStatus.CURRENT})
+
+            listeners = [Listener(Service(unit="web"), "web", check.host, check.port, frozenset())]
+            monkeypatch.setattr(services, "listeners", listeners.copy)
+            sights = (await services.Sights().look(Installed({"ours": installed}, {}))).get("ours", ())
+            found = {sight.name: sight.status for sight in sights}
+            assert {name: found.get(name, NameStatus.FOREIGN) for name in expected} == expected
+    assert set(outcomes) == set(NameStatus)
+
+
+async def no_such_certificate(*_arguments, **_options):
+    return None

@@ -1,0 +1,168 @@
+"""Who listens, by what the kernel says in /proc."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+import structlog
+import trio
+import trio.testing
+
+from acme_manager.agent.verification import listeners
+from acme_manager.agent.verification.listeners import Readers, Service
+from tests.parts.hosts import why_no_hosts
+from tests.parts.program import PATIENCE
+
+HEAD = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n"
+ID = "0123456789ab" + "c" * 52
+
+
+class Proc:
+    """A folder like /proc."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self._sockets: dict[str, list[str]] = {}
+
+    def process(self, pid: int | str, program: str, group: str, *sockets: int, network: str = "host") -> None:
+        folder = self.root / str(pid)
+        (folder / "fd").mkdir(parents=True)
+        (folder / "ns").mkdir()
+        (folder / "ns/net").symlink_to(network)
+        (folder / "comm").write_text(f"{program}\n")
+        (folder / "cgroup").write_text(f"12:pids:/\n0::{group}\n")
+        (folder / "stat").write_text(f"{pid} ({program} x) S 1 {pid} {pid} {'0 ' * 15}77 0\n")
+        for number, inode in enumerate(sockets):
+            (folder / f"fd/{number}").symlink_to(f"socket:[{inode}]")
+        (folder / "net").symlink_to(self.root / f"net-{network}")
+
+    def listen(self, inode: int, address: str, port: int, network: str = "host", state: str = "0A") -> None:
+        folder = self.root / f"net-{network}"
+        folder.mkdir(exist_ok=True)
+        path = folder / ("tcp6" if len(address) > 8 else "tcp")
+        rest = "00000000:00000000 00:00000000 00000000     0        0"
+        line = f"   0: {address}:{port:04X} 00000000:0000 {state} {rest} {inode} 1\n"
+        path.write_text((path.read_text() if path.exists() else HEAD) + line)
+
+
+@pytest.fixture
+def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Proc:
+    monkeypatch.setattr(listeners, "_PROC", tmp_path)
+    made = Proc(tmp_path)
+    made.process("self", "agent", "/system.slice/acme-manager-client.service")
+    return made
+
+
+def found() -> dict[str, tuple[str, int]]:
+    return {str(one): (one.address, one.port) for one in listeners.listeners()}
+
+
+def test_units_containers_and_programs_are_told_apart(proc: Proc) -> None:
+    proc.process(10, "nginx", "/system.slice/nginx.service", 1)
+    proc.process(11, "postgres", "/system.slice/system-postgresql.slice/postgresql@15-main.service", 2)
+    proc.process(12, "python3", "/user.slice/user-1000.slice/user@1000.service/app.slice/web.service", 3)
+    proc.process(13, "caddy", f"/system.slice/docker-{ID}.scope", 4, network="inside")
+    proc.process(14, "redis", f"/machine.slice/libpod-{ID}.scope", 5)
+    for inode, port in ((1, 443), (2, 5432), (3, 8443), (5, 6380)):
+        proc.listen(inode, "00000000", port)
+    proc.listen(4, "0100007F", 443, network="inside")
+    assert found() == {
+        "nginx": ("127.0.0.1", 443),
+        "postgresql": ("127.0.0.1", 5432),
+        "python3": ("127.0.0.1", 8443),
+        "caddy in container 0123456789ab": ("127.0.0.1", 443),
+        "redis in container 0123456789ab": ("127.0.0.1", 6380),
+    }
+    assert listeners.service_of(11) == Service(unit="postgresql@15-main")
+    assert listeners.service_of(99) is None
+
+
+def test_a_port_is_there_once_whatever_addresses_it_has(proc: Proc) -> None:
+    proc.process(10, "nginx", "/system.slice/nginx.service", 1, 2, 3)
+    proc.process(11, "nginx", "/system.slice/nginx.service", 1, 2, 3)
+    proc.listen(1, "050200C0", 443)
+    proc.listen(2, "00000000000000000000000000000000", 443)
+    proc.listen(3, "0100007F", 50000, state="01")  # a connection
+    (one,) = listeners.listeners()
+    assert (one.address, one.port, one.processes) == ("::1", 443, {(10, 77), (11, 77)})
+
+
+def test_what_a_connection_would_start_or_lead_elsewhere_is_left_out(proc: Proc) -> None:
+    proc.process(1, "systemd", "/init.scope", 1, 2)
+    proc.process(10, "cockpit-tls", "/system.slice/cockpit.service", 2)
+    proc.process(11, "docker-proxy", "/system.slice/docker.service", 3)
+    for inode, port in ((1, 443), (2, 9443), (3, 8443)):
+        proc.listen(inode, "00000000", port)
+    assert found() == {"cockpit": ("127.0.0.1", 9443)}
+
+
+async def test_an_agent_that_is_not_root_says_once_that_it_can_not_look(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    with structlog.testing.capture_logs() as logged:
+        await Readers(lambda *_: None).run()
+    assert [line["event"] for line in logged] == [
+        "the agent is not running as root and may not find all services that use its certificates. "
+        "To verify a service, add 'check: host:port' to the certificate's entry in the agent's configuration"
+    ]
+
+
+@pytest.mark.parametrize(
+    "group",
+    [
+        f"/system.slice/web.service/libpod-payload-{ID}",  # Quadlet
+        f"/kubepods/burstable/pod74c13223-5a00-11e9-b385-42010a80018d/{ID}",  # the kubelet's cgroupfs driver
+    ],
+)
+def test_container_is_recognized_by_its_cgroup(proc: Proc, group: str) -> None:
+    proc.process(10, "nginx", group)
+    assert listeners.service_of(10) == Service(container=ID[:12])
+
+
+@pytest.mark.parametrize("program", ["conmon", "passt.avx2"])
+def test_port_forwarder_of_podman_is_no_service(proc: Proc, program: str) -> None:
+    proc.process(10, program, f"/machine.slice/libpod-conmon-{ID}.scope", 1)
+    proc.listen(1, "00000000", 443)
+    assert found() == {}
+
+
+def test_dual_stack_socket_is_probed_over_ipv4_if_ipv6_is_disabled(proc: Proc) -> None:
+    proc.process(10, "haproxy", "/system.slice/haproxy.service", 1)
+    proc.listen(1, "0" * 32, 443)
+    (proc.root / "net-host/if_inet6").write_text("")
+    assert found() == {"haproxy": ("127.0.0.1", 443)}
+
+
+def test_confined_agent_does_not_enter_the_networks_of_containers(proc: Proc) -> None:
+    proc.process(1, "systemd", "/init.scope", network="machine")
+    proc.process(13, "caddy", f"/system.slice/docker-{ID}.scope", 4, network="inside")
+    proc.listen(4, "00000000", 443, network="inside")
+    assert found() == {}
+
+
+@pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create namespaces")
+def test_tests_run_in_a_network_without_a_way_out() -> None:
+    assert "lo" in {name for _, name in socket.if_nameindex()}
+    assert len(Path("/proc/thread-self/net/route").read_text().splitlines()) <= 1, "there are no routes"
+
+
+@pytest.mark.skipif(bool(why_no_hosts()), reason="only root can use fanotify and mount folders")
+async def test_reader_is_heard_under_another_path(tmp_path: Path) -> None:
+    for folder in ("host", "container"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "host/www.crt").write_text("certificate")
+    send, heard = trio.open_memory_channel[str](10)
+    readers = Readers(lambda _service, identity: send.send_nowait(identity))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readers.run)
+        await trio.testing.wait_all_tasks_blocked()
+        if not nursery.child_tasks:
+            pytest.skip("this kernel has no fanotify")
+        readers.watch("www", [tmp_path / "host/www.crt"])
+        script = "mount --bind host container; cat container/www.crt"
+        await trio.run_process(["unshare", "--mount", "sh", "-ec", script], cwd=tmp_path, capture_stdout=True)
+        with trio.fail_after(PATIENCE):
+            assert await heard.receive() == "www"
+        nursery.cancel_scope.cancel()

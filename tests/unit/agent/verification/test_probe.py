@@ -1,0 +1,392 @@
+"""Looking at what a server serves: over TLS from the start, and after a few words in its own protocol."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+import trustme
+
+from acme_manager.agent.verification.probe import Leaf, ProbeResult, ServiceCheck, parse_check, probe
+from acme_manager.agent.verification.probe import look as probe_look
+from acme_manager.errors import InvalidRequest
+from acme_manager.util.clock import SystemClock
+from tests.parts.tls import authority
+
+LOCALHOST = "127.0.0.1"
+LDAP_OK = bytes.fromhex("300c02010178070a010004000400")
+LDAP_REFUSED = bytes.fromhex("308400000010020101788400000007 0a0102 0400 0400".replace(" ", ""))
+
+Script = Sequence[tuple[bytes, bytes]]  # what it waits for, and what it says then
+
+
+def mysql(number: int, content: bytes) -> bytes:
+    """A packet of MySQL's protocol."""
+    return len(content).to_bytes(3, "little") + bytes([number]) + content
+
+
+SCRIPTS: dict[str, Script] = {
+    "": [],
+    "smtp": [
+        (b"", b"220-mail\r\n220 ready\r\n"),
+        (b"EHLO localhost\r\n", b"250-mail\r\n250-SIZE\r\n250 STARTTLS\r\n"),
+        (b"STARTTLS\r\n", b"220 go on\r\n"),
+    ],
+    "imap": [(b"", b"* OK [CAPABILITY IMAP4rev2] hello\r\n"), (b"a STARTTLS\r\n", b"* CAPABILITY x\r\na OK begin\r\n")],
+    "pop3": [(b"", b"+OK\r\n"), (b"STLS\r\n", b"+OK begin\r\n")],
+    "ldap": [(b"1.3.6.1.4.1.1466.20037", LDAP_OK)],
+    "postgres": [(b"\x00\x00\x00\x08\x04\xd2\x16\x2f", b"S")],
+    "mysql": [(b"", mysql(0, b"\n8.0.36\0" + b"1234" + b"8 octets\0" + b"\xff\xff")), (b"\x21" + bytes(23), b"")],
+    "ftp": [(b"", b"220-files\r\n Authorized use only.\r\n220 ready\r\n"), (b"AUTH TLS\r\n", b"234 go on\r\n")],
+    "xmpp": [
+        (b"version='1.0'>", b"<stream:stream><stream:features><starttls/></stream:features>"),
+        (b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>", b"<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
+    ],
+}
+
+
+@pytest.fixture(autouse=True)
+def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give a busy machine time for an attempt."""
+    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT", 60.0)
+
+
+def leaf(name: str = "example.test", *, rsa: bool = False, ends: datetime | None = None) -> trustme.LeafCert:
+    return authority().issue_cert(name, key_type=trustme.KeyType.RSA if rsa else trustme.KeyType.ECDSA, not_after=ends)
+
+
+def context(*leaves: trustme.LeafCert) -> ssl.SSLContext:
+    made = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    for one in leaves:
+        one.configure_cert(made)
+    return made
+
+
+def pem(of: trustme.LeafCert) -> str:
+    return of.cert_chain_pems[0].bytes().decode()
+
+
+@asynccontextmanager
+async def server(
+    tls: ssl.SSLContext,
+    script: Script = (),
+    then: Script = (),
+    done: trio.Event | None = None,
+    host: str = LOCALHOST,
+    port: int = 0,
+) -> AsyncIterator[ServiceCheck]:
+    """Speaks a script, then TLS, and there another one; each line is sent in many pieces."""
+
+    async def speak(stream: trio.abc.Stream, script: Script) -> None:
+        for awaited, answer in script:
+            heard = b""
+            while not heard.endswith(awaited):
+                heard += await stream.receive_some(1)
+            size = 1 + len(answer) // 500
+            for start in range(0, len(answer), size):
+                await stream.send_all(answer[start : start + size])
+
+    async def serve(stream: trio.SocketStream) -> None:
+        try:
+            await speak(stream, script)
+            secure = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
+            await secure.do_handshake()
+            await speak(secure, then)
+            if done is not None:
+                done.set()
+            await secure.receive_some()
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            pass
+
+    async with trio.open_nursery() as nursery:
+        [listener] = await nursery.start(partial(trio.serve_tcp, serve, port, host=host))
+        yield ServiceCheck(host=host, port=listener.socket.getsockname()[1])
+        nursery.cancel_scope.cancel()
+
+
+async def look(at: ServiceCheck, protocol: str, expected: str, name: str = "example.test") -> ProbeResult:
+    check = ServiceCheck(host=at.host, port=at.port, protocol=protocol)
+    return await probe(check, expected, name=name, patience=0)
+
+
+@pytest.mark.parametrize("protocol", SCRIPTS)
+async def test_the_leaf_is_compared_with_what_is_expected(protocol: str) -> None:
+    one, other = leaf(), leaf()
+    async with server(context(one), SCRIPTS[protocol]) as at:
+        served = await look(at, protocol, pem(one))
+        assert served.ok, served.why
+        assert served.not_after is not None
+        refused = await look(at, protocol, pem(other))
+        assert not refused.ok
+        assert f"serial {served.serial}" in refused.why
+        assert refused.serial == served.serial
+
+
+@pytest.mark.parametrize(
+    ("protocol", "script", "why"),
+    [
+        (
+            "smtp",
+            [(b"", b"220 x\r\n"), (b"EHLO localhost\r\n", b"250 x\r\n"), (b"STARTTLS\r\n", b"454 no\r\n")],
+            "454 no",
+        ),
+        ("smtp", [(b"", b"220 x\r\n"), (b"EHLO localhost\r\n", b"250 x\r\n250 y\r\n")], ""),
+        ("imap", [(b"", b"SSH-2.0\r\n")], "SSH-2.0"),
+        ("imap", [(b"", b"* OK\r\n"), (b"a STARTTLS\r\n", b"a BAD what\r\n")], "a BAD what"),
+        ("pop3", [(b"", b"x" * 9000)], "not a line"),
+        ("smtp", [(b"", b"220-x\r\n" * 101)], "too many lines"),
+        ("ldap", [(b"1466.20037", LDAP_REFUSED)], "result code 2"),
+        ("ldap", [(b"1466.20037", b"HTTP/1.1 400\r\n")], "not LDAP"),
+        ("ldap", [(b"1466.20037", b"\x30\x03\x02\x01\x01")], "not a StartTLS response"),
+        ("postgres", [(b"\x16\x2f", b"N")], "does not support TLS"),
+        ("mysql", [(b"", mysql(0, b"\n5\0" + bytes(30)))], "does not support TLS"),
+        ("mysql", [(b"", b"220 ready\r\n")], "not MySQL"),
+        ("ftp", [(b"", b"220 x\r\n"), (b"AUTH TLS\r\n", b"500 no\r\n")], "500 no"),
+        ("xmpp", [(b"'>", b"<stream:stream>" + b"x" * 9000)], "no '</stream:features>'"),
+        ("", [(b"", b"220 this is no TLS\r\n")], "no TLS"),
+    ],
+)
+async def test_what_is_in_the_way_is_said(protocol: str, script: Script, why: str) -> None:
+    one = leaf()
+    async with server(context(one), script) as at:
+        served = await look(at, protocol, pem(one))
+    assert served.wrong
+    assert why in served.why
+    assert served.not_after is None
+
+
+@pytest.mark.parametrize(
+    ("protocol", "script", "why"),
+    [
+        ("smtp", [(b"", b"421 4.7.0 too many connections\r\n")], "too many connections"),
+        ("imap", [(b"", b"* BYE busy\r\n")], "BYE busy"),
+        ("pop3", [(b"", b"-ERR busy\r\n")], "-ERR busy"),
+        ("ftp", [(b"", b"530 not you\r\n")], "530 not you"),
+        ("postgres", [(b"\x16\x2f", b"E")], "error"),
+        ("mysql", [(b"", mysql(0, b"\xff\x6a\x04Host is not allowed"))], "'Host is not allowed'"),
+        ("smtp", [(b"never", b"")], "sent no greeting within"),
+    ],
+)
+async def test_a_server_that_does_not_talk_to_us_may_serve_the_right_one(
+    protocol: str, script: Script, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if b"never" in script[0]:
+        monkeypatch.setattr("acme_manager.agent.verification.probe._GREETING", 0.2)
+    async with server(context(), script) as at:
+        served = await look(at, protocol, pem(leaf()))
+    assert served.unseen
+    assert not served.wrong
+    assert why in served.why
+
+
+async def test_a_database_does_not_count_us_among_those_who_give_up_before_they_log_in() -> None:
+    user = b"acme-manager-check\0\0caching_sha2_password\0"
+    login = [(user, mysql(3, b"\xfesha256_password\0")), (mysql(4, b""), mysql(5, b"\xff\x15\x04denied"))]
+    tls, asked, done = context(leaf()), list[str](), trio.Event()
+    tls.sni_callback = lambda _connection, name, _context: asked.append(name)
+    async with server(tls, SCRIPTS["mysql"], login, done) as at:
+        assert (await look(at, "mysql", pem(leaf(rsa=True)))).wrong
+        with trio.fail_after(60):
+            await done.wait()
+    assert len(asked) == 1, "a handshake for a key that it doesn't have would fail"
+
+
+async def test_mysql_without_tls_gets_a_login_before_the_connection_ends() -> None:
+    login = (b"acme-manager-check\0\0caching_sha2_password\0", mysql(2, b"\xff\x15\x04denied"))
+    received = bytearray()
+
+    async def serve(stream: trio.SocketStream) -> None:
+        await stream.send_all(mysql(0, b"\n5\0" + bytes(30)))
+        while not received.endswith(login[0]):
+            received.extend(await stream.receive_some())
+        await stream.send_all(login[1])
+
+    async with trio.open_nursery() as nursery:
+        [listener] = await nursery.start(partial(trio.serve_tcp, serve, 0, host=LOCALHOST))
+        check = ServiceCheck(host=LOCALHOST, port=listener.socket.getsockname()[1])
+        assert "does not support TLS" in (await look(check, "mysql", pem(leaf()))).why
+        nursery.cancel_scope.cancel()
+    assert received.endswith(login[0])
+    assert (received[3], received[5] & 0x08) == (1, 0), "it is the first answer, and doesn't request TLS"
+
+
+def sites(default: trustme.LeafCert, by_name: dict[str, trustme.LeafCert]) -> ssl.SSLContext:
+    contexts = {name: context(certificate) for name, certificate in by_name.items()}
+    front = context(default)
+    front.sni_callback = lambda connection, name, _: setattr(connection, "context", contexts.get(name, front))
+    return front
+
+
+async def test_wildcard_is_verified_under_a_name_that_has_no_certificate_of_its_own() -> None:
+    wildcard, www = leaf("*.example.test"), leaf("www.example.test")
+    async with server(sites(wildcard, {"www.example.test": www})) as at:
+        for neighbors in ([], [Leaf.installed(pem(www))]):
+            assert (await probe(at, pem(wildcard), name="*.example.test", patience=0, neighbors=neighbors)).ok
+        assert (await look(at, "", pem(leaf("*.example.test")), "*.example.test")).status == "outdated"
+
+
+async def test_host_in_check_must_get_the_certificate_if_it_is_covered() -> None:
+    wildcard = leaf("*.example.test")
+    trio.socket.set_custom_hostname_resolver(Names(LOCALHOST))
+    async with server(sites(leaf("default.test"), {"shop.example.test": wildcard})) as at:
+        for host, ok in (("shop.example.test", True), ("blog.example.test", False)):
+            assert (await look(ServiceCheck(host=host, port=at.port), "", pem(wildcard), "*.example.test")).ok == ok
+
+
+async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_certificate() -> None:
+    predecessor = leaf("b.test")
+    ours = authority().issue_cert("a.test", "b.test")
+    async with server(sites(leaf("default.test"), {"a.test": ours})) as at:
+        assert (await look(at, "", pem(ours), "a.test")).ok
+    async with server(sites(predecessor, {"a.test": ours})) as at:
+        assert "different certificate for b.test" in (await look(at, "", pem(ours), "a.test")).why
+
+
+async def test_nobody_there_and_nobody_answering(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT", 0.2)
+    one = pem(leaf())
+    async with server(context(), [(b"never", b"")]) as at:
+        assert "no answer within" in (await look(at, "", one)).why
+    assert "no answer: Connection refused" in (await look(at, "", one)).why
+
+
+class Names(trio.abc.HostnameResolver):
+    """DNS with one name."""
+
+    def __init__(self, *addresses: str) -> None:
+        self.addresses = [*addresses]
+
+    async def getaddrinfo(self, _: Any, port: Any, *__: Any) -> Any:
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (one, port)) for one in self.addresses]
+
+    async def getnameinfo(self, *_: Any) -> Any:
+        raise NotImplementedError
+
+
+async def test_visitors_come_to_all_addresses_so_one_with_an_old_certificate_or_that_of_another_site_counts() -> None:
+    one, tomorrow = leaf(), SystemClock().now() + timedelta(days=1)
+    theirs = {"2": leaf(), "3": leaf("*.test"), "5": leaf(ends=tomorrow), "6": leaf("shop.test")}
+    async with AsyncExitStack() as stack:
+        at = await stack.enter_async_context(server(context(one)))
+        for host, other in theirs.items():
+            await stack.enter_async_context(server(context(other), host=f"127.0.0.{host}", port=at.port))
+        name, others = ServiceCheck(host="www.example.test", port=at.port), ("127.0.0.2", "127.0.0.3")
+        for last, wrong in (("127.0.0.4", ""), ("127.0.0.5", "instead of"), ("127.0.0.6", "for shop.test)")):
+            trio.socket.set_custom_hostname_resolver(Names("127.0.0.4", LOCALHOST, *others, last))  # nobody is at .4
+            served = await look(name, "", pem(one))
+            assert (served.ok, wrong in served.why) == (not wrong, True), served.why
+            assert not wrong or served.why.startswith(f"{name} at {last} serves a different certificate")
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_a_server_that_has_both_kinds_of_key_is_asked_for_the_one(version: ssl.TLSVersion) -> None:
+    ecdsa, rsa = leaf(), leaf(rsa=True)
+    both, one_only = context(ecdsa, rsa), context(ecdsa)
+    both.minimum_version = one_only.minimum_version = version
+    async with server(both) as at:
+        for one in (ecdsa, rsa):
+            served = await look(at, "", pem(one))
+            assert served.ok, served.why
+        assert (await look(at, "", pem(leaf(rsa=True)))).wrong
+    async with server(one_only) as at:
+        served = await look(at, "", pem(rsa))
+        assert served.wrong
+        assert "serves a different certificate" in served.why
+
+
+async def test_where_openssl_can_not_be_told_which_one_to_ask_for_it_is_unknown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("acme_manager.agent.verification.probe._CONFIGURATION", "{}")
+    ecdsa, rsa = leaf(), leaf(rsa=True)
+    both = context(ecdsa, rsa)
+    both.minimum_version = ssl.TLSVersion.TLSv1_3
+    async with server(both) as at:
+        assert (await look(at, "", pem(rsa))).unseen
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_a_server_that_wants_a_certificate_from_us_shows_its_own_before(version: ssl.TLSVersion) -> None:
+    one = leaf()
+    tls = context(one)
+    tls.verify_mode, tls.minimum_version, tls.maximum_version = ssl.CERT_REQUIRED, version, version
+    authority().configure_trust(tls)
+    async with server(tls) as at:
+        assert (await look(at, "", pem(one))).ok
+        served = await look(at, "", pem(leaf()))
+        assert "serves a different certificate" in served.why
+
+
+async def test_the_intermediate_certificate_that_the_ca_had_before_does_not_count(tmp_path: Path) -> None:
+    ours, before = (authority().create_child_ca() for _ in range(2))
+    one, alone = ours.issue_cert("example.test"), []
+    certificate, now = (each.bytes() for each in one.cert_chain_pems)
+    for sent in (now, before.cert_pem.bytes()):
+        file, tls = tmp_path / "sent.pem", context()
+        file.write_bytes(one.private_key_pem.bytes() + certificate + sent)
+        tls.load_cert_chain(file)
+        async with server(tls) as at:
+            alone.append((await probe_look(at, "example.test")).alone)
+    assert alone == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("name", "asked"),
+    [
+        ("*.example.test", ["www.example.test", "acme-manager-check.example.test"]),
+        ("bücher.test", ["xn--bcher-kva.test"]),
+        ("192.0.2.1", [None]),
+    ],
+)
+async def test_the_name_of_the_certificate_is_asked_for(name: str, asked: list[str | None]) -> None:
+    one, seen = leaf(name), list[str | None]()
+    tls = context(one)
+    tls.sni_callback = lambda _, name, __: seen.append(name)
+    async with server(tls) as at:
+        assert (await look(at, "", pem(one), name)).ok
+    assert seen == asked
+
+
+async def test_a_server_gets_a_moment_to_reload() -> None:
+    old, new = leaf(), leaf()
+    tls = context(old)
+    async with server(tls) as at, trio.open_nursery() as nursery:
+
+        async def reload() -> None:
+            await trio.sleep(0.2)
+            new.configure_cert(tls)
+
+        nursery.start_soon(reload)
+        assert (await probe(at, pem(new), name="example.test", patience=60)).ok
+
+
+@pytest.mark.parametrize(
+    ("text", "check"),
+    [
+        ("localhost:443", ServiceCheck(host="localhost", port=443)),
+        ("[::1]:25/smtp", ServiceCheck(host="::1", port=25, protocol="smtp")),
+        ("db.example:5432/postgres", ServiceCheck(host="db.example", port=5432, protocol="postgres")),
+    ],
+)
+def test_a_check_is_read_and_written(text: str, check: ServiceCheck) -> None:
+    assert parse_check(text) == check
+    assert str(check) == text
+
+
+@pytest.mark.parametrize("text", ["", "localhost", ":443", "localhost:0", "localhost:x", "a@b:1", "localhost:99999"])
+def test_a_check_without_host_and_port_is_refused(text: str) -> None:
+    with pytest.raises(InvalidRequest, match=r"host:port\[/protocol\]"):
+        parse_check(text)
+
+
+def test_an_unknown_protocol_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="'gopher' is not a supported STARTTLS protocol: use one of smtp"):
+        parse_check("localhost:70/gopher")

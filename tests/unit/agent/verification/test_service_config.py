@@ -1,0 +1,70 @@
+"""Certificates that the settings of services name."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from threading import Event
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from acme_manager.agent.verification import service_config
+from acme_manager.agent.verification.service_config import OtherFiles
+from tests.parts.program import PATIENCE
+from tests.unit.domain.test_pem_files import made, pem
+
+
+def test_certificates_in_the_settings_of_services_are_found_but_ours(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etc, ours = tmp_path / "etc", tmp_path / "ours"
+    for folder in (etc, ours):
+        folder.mkdir()
+    for path in (etc / "www.pem", etc / "old.crt", ours / "shop.pem"):
+        path.write_text(pem(made(path.stem, path.stem)))
+    (etc / "chain.pem").write_text(pem(made("E7", by="Root", ca=True)))
+    (etc / "site.conf").write_text(
+        f"# ssl_certificate {etc}/old.crt;\nssl_certificate {etc}/www.pem; ssl_trusted_certificate {etc}/none.pem;\n"
+        f"ssl_trusted_certificate {etc}/chain.pem;\n"
+        f"ssl_certificate {ours}/shop.pem;\n"
+    )
+    (etc / "blob").write_text("/aB+9" * 200_000)  # a long line, as of minified JSON, holds nothing up
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", etc)
+    began = time.process_time()
+    assert [*OtherFiles().read(ours)] == [str(etc / "www.pem")]
+    assert time.process_time() - began < 5
+
+
+def test_settings_that_hang_may_need_a_file_and_hold_up_one_search(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A link may lead to a network drive that is away."""
+    drive, reads, key = Event(), list[Path](), tmp_path / "www.key"
+    key.touch()
+    (tmp_path / "link").touch()
+    monkeypatch.setattr(service_config, "_SETTINGS", tmp_path)
+    monkeypatch.setattr(service_config, "_PATIENCE", 0.01)
+    with monkeypatch.context() as away:
+        away.setattr(service_config, "_text_of", lambda path: bytes(reads.append(path) or drive.wait(PATIENCE)))
+        for _ in range(3):
+            assert service_config.place_of([key]) == f"a file in {tmp_path} that could not be read in time"
+        assert len(reads) == 1
+        drive.set()
+        service_config._HUNG[0].join(PATIENCE)
+    monkeypatch.setattr(service_config, "_PATIENCE", PATIENCE)
+    assert service_config.place_of([key]) == ""
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("2a8648ce3d030107", "2a8648ce3d030102"), ("551d0f", "551d11")],
+    ids=["a curve that nobody else has", "two extensions of a kind"],
+)
+def test_an_odd_certificate_hides_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str) -> None:
+    octets = made("odd", "odd", signs=True).public_bytes(Encoding.DER)
+    (tmp_path / "odd.cer").write_bytes(octets.replace(bytes.fromhex(old), bytes.fromhex(new)))
+    (tmp_path / "www.pem").write_text(pem(made("www", "www")))
+    (tmp_path / "site.conf").write_text(f"{tmp_path}/odd.cer {tmp_path}/www.pem")
+    monkeypatch.setattr("acme_manager.agent.verification.service_config._SETTINGS", tmp_path)
+    assert len(OtherFiles().read(None)) == 2

@@ -1,0 +1,206 @@
+"""What comes of the checks: the run's result, metrics, and what the server is told."""
+
+from __future__ import annotations
+
+import shlex
+from datetime import timedelta
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+import trio
+from cryptography import x509
+
+from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.verification import services, verifier
+from acme_manager.agent.verification.listeners import Listener, Service
+from acme_manager.agent.verification.probe import Leaf
+from tests.unit.agent.verification.test_probe import context, server
+from tests.unit.agent.world import Host, host
+from tests.unit.domain.test_pem_files import made
+
+__all__ = ["host"]
+
+
+async def test_what_can_not_be_seen_is_neither_served_nor_not_served(host: Host) -> None:
+    async def look(greeting: bytes) -> tuple[int, dict[str, Any]]:
+        async with server(context(), [(b"", greeting)]) as at:
+            host.configure({"domain": "mail.example.com", "issuer": "ca", "check": f"{at}/smtp"})
+            code = (await host.run()).code
+        return code, host.server.reports[-1]["certificates"][0]
+
+    def metric(name: str) -> float | None:
+        labels = {"issuer": "ca", "name": "", "domain": "mail.example.com"}
+        return host.registry.get_sample_value(f"acme_manager_local_certificate_{name}", labels)
+
+    for _ in range(2):
+        code, told = await look(b"no such command\r\n")
+        assert (code, metric("served"), metric("served_unseen")) == (INCOMPLETE, 0, 0)
+        assert "no such command" in told["served"]["why"]
+        code, told = await look(b"421 too many connections\r\n")
+        assert (code, metric("served"), metric("served_unseen")) == (OK, None, 1)
+        assert "served" not in told
+        assert "421 too many connections" in told["unseen"]
+
+
+async def test_a_service_that_shows_an_old_certificate_is_told_at_every_door(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    shown: list[str] = []
+
+    async def look(*_: object) -> Leaf:
+        return Leaf.of(x509.load_pem_x509_certificate(shown[-1].encode()))
+
+    def metric() -> float | None:
+        labels = {"issuer": "ca", "name": "", "domain": "mail.example.com"}
+        return host.registry.get_sample_value("acme_manager_local_certificate_served", labels)
+
+    host.configure({"domain": "mail.example.com", "issuer": "ca"})
+    assert (await host.run()).code == OK
+    shown.append(host.text("ca/mail.example.com.crt"))
+    monkeypatch.setattr(services, "listeners", lambda: [place])
+    monkeypatch.setattr(services, "look", look)
+    monkeypatch.setattr(verifier, "RELOAD", 0)
+    host.server.ahead += timedelta(days=60)
+    host.server.renew_by_itself("ca/mail.example.com")
+    ran = await host.run()
+    assert (ran.code, metric()) == (INCOMPLETE, 0)
+    assert "dovecot serves an outdated certificate for mail.example.com" in ran.problems[0]
+    assert "reload or restart dovecot" in host.server.reports[-1]["certificates"][0]["served"]["why"]
+    shown.append(host.text("ca/mail.example.com.crt"))
+    assert ((await host.run()).code, metric()) == (OK, 1)
+
+
+async def test_a_service_that_leaves_out_the_chain_is_told_until_it_sends_that(host: Host) -> None:
+    told = []
+    for bundle in (False, True):
+        host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle})
+        await host.run()
+        tls = context()
+        tls.load_cert_chain(*(host.certificates / f"ca/www.example.com.{one}" for one in ("crt", "key")))
+        async with server(tls) as at:
+            host.configure({"domain": "www.example.com", "issuer": "ca", "bundle": bundle, "check": str(at)})
+            ran = await host.run()
+        report = host.server.reports[-1]
+        assert (ran.code, report["certificates"][0]["served"]["ok"]) == (OK, True), ran.problems
+        told.append(report.get("undone", []))
+    assert ["bundle: true" in one for one in told[0]] == [True]
+    assert told[1] == []
+
+
+async def test_an_agent_without_any_certificate_tells_what_its_host_serves_until_it_shall_not_look(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = Listener(Service(unit="nginx"), "nginx", "127.0.0.1", 443, frozenset())
+
+    async def look(*_: object) -> Leaf:
+        return Leaf.of(made("blog", "blog"))
+
+    monkeypatch.setattr(services, "listeners", lambda: [place])
+    monkeypatch.setattr(services, "look", look)
+    for common, number in (("{look: false}", 0), ("{cmd_enabled: true}", 1)):
+        host.write(f"common: {common}\n")
+        ran = await host.run()
+        assert ran.code == OK, ran.problems
+        assert len(host.server.found.get("found", ())) == number
+    assert [one["program"] for one in host.server.found["found"]] == ["nginx"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "verifies", "discovers"),
+    [
+        ({"look": True}, True, True),
+        ({"look": False}, False, False),
+        ({"verify": False}, False, True),
+        ({"discover": False}, True, False),
+        ({"verify": False, "discover": False}, False, False),
+        ({"look": False, "verify": True}, True, False),
+        ({"look": False, "discover": True}, False, True),
+    ],
+)
+async def test_verification_and_discovery_are_switched_separately(
+    host: Host, monkeypatch: pytest.MonkeyPatch, settings: dict[str, bool], verifies: bool, discovers: bool
+) -> None:
+    dovecot = Listener(Service(session=7), "dovecot", "127.0.0.1", 993, frozenset())
+    nginx = Listener(Service(session=8), "nginx", "127.0.0.1", 443, frozenset())
+    unmanaged = Leaf.of(made("blog", "blog"))
+    probed_ports = set()
+
+    async def look(place, *_):
+        probed_ports.add(place.port)
+        return Leaf.installed(host.text("ca/mail.example.com.crt")) if place.port == dovecot.port else unmanaged
+
+    monkeypatch.setattr(services, "listeners", lambda: [dovecot, nginx])
+    monkeypatch.setattr(services, "look", look)
+    host.configure({"domain": "mail.example.com", "issuer": "ca"}, **settings)
+    result = await host.run()
+
+    assert result.code == OK, result.problems
+    report = host.server.reports[-1]
+    assert ("served" in report["certificates"][0]) is verifies
+    assert bool(report.get("foreign")) is discovers
+    assert [found["program"] for found in host.server.found.get("found", ())] == (["nginx"] if discovers else [])
+    assert bool(probed_ports) is (verifies or discovers)
+
+
+async def test_failed_discovery_without_verification_marks_no_certificate(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(services.Sights, "look", AsyncMock(side_effect=OSError("/proc is not mounted")))
+    host.configure({"domain": "mail.example.com", "issuer": "ca"}, verify=False)
+
+    assert (await host.run()).code == OK
+    assert host.counted("client_optional_failures_total", task="discovery", reason="error") == 1
+    assert not host.server.reports[-1]["certificates"][0].get("unseen")
+    assert not host.server.found, "an incomplete list would make the server forget certificates"
+
+
+async def test_the_command_that_helps_can_be_typed_whatever_the_unit_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")  # no systemctl
+    listener = Listener(Service(unit=r"web@a\x2db"), "web", "127.0.0.1", 443, frozenset())
+    remedy = await verifier.remedy_for(listener)
+    assert shlex.split(remedy) == ["systemctl", "restart", r"web@a\x2db"]
+
+
+async def test_nothing_is_revoked_until_somebody_has_looked(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    www, common = {"domain": "www.example.com", "issuer": "ca", "rollback": True}, {"revoke_on_update": True}
+    host.configure(www, **common)
+    await host.run()
+    host.configure({**www, "san": "api.example.com"}, **common)
+
+    async def look(*_: object) -> None:
+        await trio.sleep_forever()
+
+    with monkeypatch.context() as slow:
+        slow.setattr(verifier, "_HOST_TIMEOUT_SECONDS", 0.01)
+        slow.setattr(services.Sights, "look", look)
+        assert [(await host.run()).code for _ in range(2)] == [OK, OK]
+        assert host.server.revoked == []
+    assert (await host.run()).code == OK
+    assert host.server.revoked == ["www.example.com"]
+
+
+async def test_a_reload_that_has_failed_is_made_again(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Listener(Service(unit="dovecot"), "dovecot", "127.0.0.1", 993, frozenset())
+    file, answers = host.certificates / "ca/mail.example.com.crt", ["its configuration has a typo", ""]
+
+    async def look(*_: object) -> Leaf:
+        return Leaf.of(x509.load_pem_x509_certificate(shown if answers else file.read_bytes()))
+
+    async def reload(*_: object) -> str:
+        return answers.pop(0)
+
+    host.configure({"domain": "mail.example.com", "issuer": "ca"}, cmd_enabled=True, reload=True)
+    runner = host.runner()
+    await runner.run()
+    shown = file.read_bytes()
+    monkeypatch.setattr(services, "listeners", lambda: [place])
+    monkeypatch.setattr(services, "look", look)
+    monkeypatch.setattr(verifier, "RELOAD", 0)
+    monkeypatch.setattr(verifier, "run_command", reload)
+    monkeypatch.setattr(verifier, "remedy_for", AsyncMock(return_value="systemctl reload dovecot"))
+    host.server.ahead += timedelta(days=60)
+    host.server.renew_by_itself("ca/mail.example.com")
+    assert [(await runner.run()).code for _ in range(3)] == [INCOMPLETE, OK, OK]
+    assert answers == []

@@ -1,0 +1,298 @@
+"""A server and a host for the agent, in memory and in a folder: what it asks for is issued at once, by a CA of ours."""
+
+from __future__ import annotations
+
+import base64
+import errno
+import os
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+import yaml
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import NameOID
+from msgspec.structs import replace
+from prometheus_client import CollectorRegistry
+
+from acme_manager.agent import run
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.metrics import ClientMetrics
+from acme_manager.agent.run import Runner, RunResult
+from acme_manager.agent.server.client import AcmeKey, ManagerRefused, ManagerUnavailable, OrderFailed
+from acme_manager.agent.state.model import KnownCertificate, Notes, write_record
+from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_from_json, certificate_to_json
+from acme_manager.domain.keys import describe, fingerprint
+from acme_manager.domain.times import format_time
+from acme_manager.domain.token import bearer_value
+from acme_manager.errors import OrderUnderWay
+from acme_manager.storage import vault
+from tests.fakes.storage import MemoryStorage
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+@attrs.define
+class Hands:
+    """A clock that tests move."""
+
+    at: datetime = START
+
+    def now(self) -> datetime:
+        return self.at
+
+
+@attrs.define(kw_only=True)
+class Server:
+    """The API as `Manager` has it. `away`, `failing` and `losing_answers` are what can go wrong."""
+
+    kept: dict[str, StoredCertificate] = attrs.field(factory=dict)
+    calls: list[str] = attrs.field(factory=list)  # that changed something
+    revoked: list[str] = attrs.field(factory=list)  # what updates have replaced
+    recalled: set[str] = attrs.field(factory=set)  # fingerprints of what has been revoked
+    tells_versions: bool = True  # the Go program does not
+    away: bool = False
+    failing: bool = False  # to issue
+    slow: bool = False  # to issue
+    refusing: bool = False  # when it is asked before an order
+    losing_answers: bool = False  # to what it has done
+    _key: ec.EllipticCurvePrivateKey = attrs.field(factory=lambda: ec.generate_private_key(ec.SECP256R1()))
+    reports: list[Mapping[str, Any]] = attrs.field(factory=list)
+    others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # hosts that list it, and what they have
+    found: Mapping[str, Any] = attrs.field(factory=dict)  # the last that it was told
+    trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
+    renewal_due: bool = False
+    nodes: None = None
+    ahead: timedelta = timedelta()  # the CA's clock
+    date: datetime | None = None
+    issued: int = int(START.timestamp() * 1000)  # when the last certificate was, in milliseconds
+
+    async def certificates(self) -> Sequence[Certificate]:
+        if self.away:
+            raise ManagerUnavailable("no server answered")
+        return [one.certificate for one in self.kept.values()]
+
+    async def issuers(self) -> Sequence[str]:
+        return ["ca"]
+
+    async def acme_key(self) -> AcmeKey:
+        return AcmeKey("https://acme.test/acme/directory", "id", "secret", ("*.shop.example",))
+
+    async def fetch(self, certificate: Certificate) -> StoredCertificate:
+        return self.kept[_identity(certificate)]
+
+    async def has_revoked(self, _entry: KnownCertificate, seen: str) -> bool | None:
+        return seen in self.recalled if self.tells_versions else None
+
+    async def listed_on(self, certificate: Certificate, *, old: bool = False) -> Mapping[str, str]:
+        if isinstance(self.others, Exception):
+            raise self.others
+        current = self.kept[_identity(certificate)].certificate.fingerprint if old else ""
+        return {host: seen for host, seen in self.others.items() if not old or seen != current}
+
+    async def objections(self, params: Mapping[str, Any]) -> Sequence[str]:
+        return [f"{params['domain']}: port 80 leads elsewhere"] if self.refusing else []
+
+    async def create(self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False) -> StoredCertificate:
+        self.calls.append("create")
+        stored = self._issue(params)
+        if _identity(stored.certificate) in self.kept:
+            raise ManagerRefused("certificate already exists", 409)
+        return self._answered(stored)
+
+    async def update(self, params: Mapping[str, Any]) -> StoredCertificate:
+        self.calls.append("update")
+        if params.get("revoke"):
+            self.revoked.append(params["domain"])
+        old = self.kept[params.get("name") or f"{params['issuer']}/{params['domain']}"]
+        if params.get("csr", "") == old.certificate.csr:
+            facts = {name: params.get(name, "") for name in ("labels", "renewal_days")}
+            return self._answered(attrs.evolve(old, certificate=replace(old.certificate, **facts)))
+        return self._answered(self._issue(params))
+
+    async def delete(self, certificate: Certificate, *, revoke: bool) -> None:
+        self.calls.append("revoke" if revoke else "delete")
+        del self.kept[_identity(certificate)]
+
+    async def trust(self, issuer: str) -> tuple[str, str]:
+        if self.away:
+            raise ManagerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
+        return self.trust_bundle
+
+    async def tell_found(self, document: Mapping[str, Any]) -> None:
+        self.found = document
+
+    async def report(self, document: Mapping[str, Any]) -> None:
+        self.reports.append(document)
+
+    async def renew(self, certificate: Certificate) -> StoredCertificate:
+        self.calls.append("renew")
+        return self._answered(self._issue(certificate_to_json(certificate)))
+
+    def renew_by_itself(self, identity: str) -> StoredCertificate:
+        """With the request that it has."""
+        return self._answered(self._issue(certificate_to_json(self.kept[identity].certificate)), lose=False)
+
+    def _answered(self, stored: StoredCertificate, *, lose: bool | None = None) -> StoredCertificate:
+        self.kept[_identity(stored.certificate)] = stored
+        if self.losing_answers if lose is None else lose:
+            raise ManagerUnavailable("its outcome is unknown")
+        return stored
+
+    def _issue(self, params: Mapping[str, Any]) -> StoredCertificate:
+        if self.failing:
+            raise OrderFailed("the CA is away")
+        if self.slow:
+            raise OrderUnderWay("the CA is still working on it")
+        self.issued += 1
+        ca, root = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, one)]) for one in ("CA", "Root"))
+        request = x509.load_pem_x509_csr(base64.b64decode(params["csr"]))
+        certificate = self._signed(request.subject, request.public_key(), ca, request.extensions)
+        return StoredCertificate(
+            certificate=certificate_from_json(
+                {
+                    **params,
+                    "fingerprint": fingerprint(certificate),
+                    "serial": describe(certificate).serial,
+                    "issued_at": self.issued,
+                    "owner": "alice",
+                    "expires": format_time(START + timedelta(days=90)),
+                }
+            ),
+            cert=certificate,
+            ca_issuer=self._signed(ca, self._key.public_key(), root),
+        )
+
+    def _signed(
+        self, subject: x509.Name, key: Any, issuer: x509.Name, extensions: Iterable[x509.Extension[Any]] = ()
+    ) -> str:
+        builder = x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
+        builder = builder.not_valid_before(START + self.ahead)
+        builder = builder.not_valid_after(START + self.ahead + timedelta(days=90))
+        for one in extensions:
+            builder = builder.add_extension(one.value, one.critical)
+        signed = builder.sign(self._key, hashes.SHA256())
+        return signed.public_bytes(Encoding.PEM).decode()
+
+
+def _identity(certificate: Certificate) -> str:
+    return certificate.name or f"{certificate.issuer}/{certificate.domain}"
+
+
+class Vault(MemoryStorage):
+    """Storage that counts how often it was opened."""
+
+    opened = 0
+
+    @asynccontextmanager
+    async def logged_in(self) -> AsyncIterator[None]:
+        yield
+
+
+@attrs.define(kw_only=True)
+class Host:
+    """A host with an agent."""
+
+    folder: Path
+    server: Server = attrs.field(factory=Server)
+    clock: Hands = attrs.field(factory=Hands)
+    vault: Vault = attrs.field(init=False)
+    registry: CollectorRegistry = attrs.field(factory=CollectorRegistry)
+    metrics: ClientMetrics = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.vault = Vault(self.clock)
+        self.metrics = ClientMetrics(self.registry, self.clock.now)
+
+    @property
+    def certificates(self) -> Path:
+        return self.folder / "certificates"
+
+    def configure(
+        self,
+        *certificates: Mapping[str, Any],
+        backup: bool = False,
+        destinations: Sequence[Mapping[str, Any]] = (),
+        **common: Any,
+    ) -> None:
+        content: dict[str, Any] = {
+            "common": {
+                "certificate_deploy": True,
+                "certificate_dir": str(self.certificates),
+                "certificate_backup": backup,
+                **common,
+            },
+            "certificate": list(certificates),
+            "destinations": list(destinations),
+        }
+        vault = {"url": "https://vault", "role_id": "r", "secret_id": "s", "secret_engine": "e"}
+        content["storage"] = {"vault": {**vault, "certificate_prefix": "certificates"}}
+        self.write(yaml.safe_dump(content))
+
+    def write(self, text: str, name: str = "client-config.yml") -> None:
+        """Write a configuration file as if that had been a while ago."""
+        (self.folder / name).write_text(text)
+        (self.folder / name).chmod(0o600)  # it has secrets, and a test's folder may be open to all
+        before = (self.clock.at - timedelta(hours=1)).timestamp()
+        os.utime(self.folder / name, (before, before))
+
+    def runner(self, **flags: Any) -> Runner:
+        given = {
+            "config_path": str(self.folder / "client-config.yml"),
+            "manager_token": bearer_value("t", "s"),
+            **flags,
+        }
+        return Runner(
+            flags=ClientFlags(**given), environ={"PATH": "/usr/bin:/bin"}, metrics=self.metrics, clock=self.clock
+        )
+
+    async def run(self, *, forced: bool = False, cleanup: bool = False, **flags: Any) -> RunResult:
+        return await self.runner(**flags).run(forced=forced, cleanup=cleanup)
+
+    def only_with(self, identity: str) -> str:
+        """Return a command that fails with every version of a certificate but the present one."""
+        path = self.certificates / f"{identity}.crt"
+        (self.folder / "accepted").write_text(path.read_text())
+        return f"cmp -s {self.folder}/accepted {path}"
+
+    def text(self, name: str) -> str:
+        return (self.certificates / name).read_text()
+
+    def counted(self, metric: str, /, **labels: str) -> float:
+        return self.registry.get_sample_value(f"acme_manager_{metric}", labels) or 0.0
+
+
+def fill(disk: pytest.MonkeyPatch) -> None:
+    """Leave room for certificates, but none to note what has become of them."""
+
+    def write(notes: Notes) -> str:
+        if notes.handovers or any(one.tries for one in notes.deliveries.values()):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return write_record(notes)
+
+    disk.setattr("acme_manager.agent.state.state_file.write_record", write)
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    made = Host(folder=tmp_path)
+
+    @asynccontextmanager
+    async def open_manager(*_: Any) -> AsyncIterator[Server]:
+        yield made.server
+
+    @asynccontextmanager
+    async def open_vault(*_: Any, **__: Any) -> AsyncIterator[Vault]:
+        made.vault.opened += 1
+        yield made.vault
+
+    monkeypatch.setattr(run, "open_manager", open_manager)
+    monkeypatch.setattr(vault, "open_vault", open_vault)
+    return made

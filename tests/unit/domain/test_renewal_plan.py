@@ -1,0 +1,359 @@
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.domain.calendar import Calendar, parse_calendar
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.renewal_plan import (
+    Life,
+    Policy,
+    RenewalPlan,
+    RenewalState,
+    Suggestion,
+    client_due,
+    client_late,
+    draw,
+    life_of,
+    parse_window,
+    plan,
+    renewal_date,
+)
+from acme_manager.domain.times import format_time, milliseconds, parse_time
+
+START = datetime(2026, 11, 2, 12, tzinfo=UTC)  # a Monday
+NOTHING = RenewalState()
+POLICY = Policy(window="20-30")
+
+
+def made(days: float, **changes: object) -> Certificate:
+    """A certificate of ours, issued at START."""
+    end = START + timedelta(days=days)
+    certificate = Certificate(
+        owner="o",
+        issuer="ca",
+        domain="a.example",
+        fingerprint="f",
+        issued_at=milliseconds(START),
+        expires=format_time(end),
+    )
+    certificate = replace(certificate, **changes)  # type: ignore[arg-type]
+    if certificate.renewal_date:
+        return certificate
+    due = draw(START, end, parse_window(certificate.renewal_days or "20-30"), certificate.id.key).at
+    return replace(certificate, renewal_date=format_time(due))
+
+
+def planned(
+    certificate: Certificate, state: RenewalState = NOTHING, policy: Policy = POLICY, now: datetime = START
+) -> RenewalPlan:
+    found = plan(certificate, replace(state, leaf="f"), policy, now)
+    assert found is not None
+    return found
+
+
+def frozen(*freezes: str, windows: tuple[str, ...] = ()) -> Policy:
+    calendar: Calendar = parse_calendar(windows, freezes, "UTC")
+    return Policy(window="20-30", calendar=calendar)
+
+
+def window_of(first: float, last: float, **more: str) -> RenewalState:
+    """A CA's window, in days after START."""
+    ari = Suggestion(start=START + timedelta(days=first), end=START + timedelta(days=last), **more)
+    return RenewalState(ari=ari)
+
+
+@pytest.mark.parametrize(
+    ("certificate", "code", "reason"),
+    [
+        (made(90), "window", "20-30 days before expiry"),
+        (
+            made(6),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "6 days is too short to renew 20-30 days before expiry"
+            ),
+        ),
+        (
+            made(160 / 24),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "6.7 days is too short to renew 20-30 days before expiry"
+            ),
+        ),
+        (
+            made(2),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "2 days is too short to renew 20-30 days before expiry"
+            ),
+        ),
+        (
+            made(0.5),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of "
+                "12 hours is too short to renew 20-30 days before expiry"
+            ),
+        ),
+        (
+            made(1 / 24),
+            "share",
+            (
+                "in the last half of its lifetime, because a lifetime of 60 "
+                "minutes is too short to renew 20-30 days before expiry"
+            ),
+        ),
+        (
+            made(10, renewal_days="30"),
+            "share",
+            (
+                "in the last third of its lifetime, because a lifetime of "
+                "10 days is too short to renew 30 days before expiry"
+            ),
+        ),
+        (
+            made(90, renewal_date="2026-11-09 12:00:00 +0000 UTC"),
+            "stored",
+            "the renewal_date stored with the certificate",
+        ),
+        (
+            made(90, renewal_days="nonsense", renewal_date="x"),
+            "window",
+            "20-30 days before expiry; the stored renewal_date can't",
+        ),
+        (
+            made(90, renewal_days="0-1"),
+            "last_moment",
+            "0-1 days before expiry; no later than 2027-01-30 12:00 UTC",
+        ),
+    ],
+)
+def test_a_plan_says_why_by_itself(certificate: Certificate, code: str, reason: str) -> None:
+    found = planned(certificate)
+    assert found.reason.startswith(reason)
+    assert found.code == code
+
+
+def test_the_date_in_a_record_is_the_planned_one_by_its_own_setting_or_the_default() -> None:
+    for days in ("", "10"):
+        certificate = made(90, renewal_days=days)
+        assert renewal_date(replace(certificate, renewal_date=""), "20-30") == certificate.renewal_date
+    assert renewal_date(replace(made(90), expires=""), "20-30") == ""
+
+
+def test_a_plan_says_that_a_weekend_was_avoided() -> None:
+    reasons = {planned(made(90, domain=f"{number}.example")).reason for number in range(60)}
+    assert "20-30 days before expiry" in reasons
+    assert "20-30 days before expiry; moved from Sat to Fri" in reasons
+    assert "20-30 days before expiry; moved from Sun to Mon" in reasons
+
+
+def test_an_instant_that_is_readable_by_others_is_the_one_that_counts() -> None:
+    certificate = made(90)
+    assert planned(certificate).due == parse_time(certificate.renewal_date)
+    for day in (60.1, 69.9):  # the window begins and ends beside them
+        there = format_time(START + timedelta(days=day))
+        found = planned(made(90, renewal_date=there))
+        assert (found.code, found.due) == ("window", parse_time(there))
+
+
+def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_too_late() -> None:
+    assert planned(made(90), window_of(10, 12)).code == "ari"
+    assert planned(made(90), window_of(10, 12)).reason == (
+        "the CA suggests renewal between 2026-11-12 12:00 UTC and 2026-11-14 12:00 UTC (ARI)"
+    )
+    assert START + timedelta(days=10) <= planned(made(90), window_of(10, 12)).due <= START + timedelta(days=12)
+    assert planned(made(90), replace(window_of(0, 0), ari=Suggestion(start=START, end=START, revoked=True))).reason == (
+        "the CA revoked the certificate at 2026-11-02 12:00 UTC"
+    )
+    assert planned(made(45), window_of(29, 31)).code == "ari"  # renewal_days would have it on day 15 to 25
+    late = planned(made(90), window_of(85, 89))
+    assert (late.code, late.due <= START + timedelta(days=70)) == ("ari_late", True)
+    assert late.reason.endswith(
+        "and 2027-01-30 12:00 UTC (ARI), but that is too close to expiry, so the renewal is earlier"
+    )
+
+
+def test_what_is_known_of_the_certificate_before_does_not_count() -> None:
+    state = replace(window_of(1, 2), failures=3, retry_at=START, leaf="another")
+    assert plan(made(90), state, POLICY, START) == planned(made(90))
+    assert state.of("f") == RenewalState(leaf="f")
+
+
+def test_a_try_that_failed_is_repeated_when_it_is_time() -> None:
+    at = START + timedelta(days=75)
+    found = planned(made(90), RenewalState(failures=2, retry_at=at))
+    assert (found.due, found.code) == (at, "retry")
+    assert found.reason == "failed 2 times, next attempt at 2027-01-16 12:00 UTC"
+    assert planned(made(90), RenewalState(failures=1, retry_at=at)).reason.startswith("failed once, next attempt")
+    storage = planned(made(90), RenewalState(error="Vault is sealed", retry_at=at))
+    assert storage.reason == "could not be attempted: Vault is sealed, next attempt at 2027-01-16 12:00 UTC"
+
+
+def test_a_forced_renewal_waits_for_no_calendar_but_for_its_next_try() -> None:
+    now, later = START + timedelta(days=1), START + timedelta(days=2)
+    found = planned(made(90), RenewalState(forced="operation 7"), frozen("nov"), now)
+    assert (found.due, found.code, found.reason) == (now, "forced", "operation 7")
+    failed = RenewalState(forced="operation 7", failures=1, retry_at=later)
+    again = planned(made(90), failed, frozen("nov"), now)
+    assert (again.due, again.reason) == (later, "operation 7; failed once, next attempt at 2026-11-04 12:00 UTC")
+
+
+def test_a_renewal_may_be_forced_for_a_later_time_and_then_keeps_to_the_calendar() -> None:
+    turn = RenewalState(forced="operation 7", forced_at=START + timedelta(days=10))
+    found = planned(made(90), turn)
+    assert (found.due, found.code, found.reason) == (turn.forced_at, "forced", "operation 7")
+    assert planned(made(90), turn, frozen("2026-11-12")).due > START + timedelta(days=10)
+    assert planned(made(90), replace(turn, forced_at=START + timedelta(days=80))) == planned(made(90))
+
+
+def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> None:
+    inside = made(90, renewal_days="30")  # on January 1st, until January 31st
+    behind = planned(inside, policy=frozen("01-01..01-10"))
+    assert (behind.code, behind.due.date().isoformat()) == ("calendar", "2027-01-11")
+    moved = "moved from 2027-01-01 12:00 UTC because of the renewal freeze '01-01..01-10' (UTC)"
+    assert behind.reason == f"30 days before expiry; {moved}"
+    before = planned(inside, policy=frozen("jan"))
+    assert (before.code, before.due.date().isoformat()) == ("calendar", "2026-12-31")
+    missed = datetime(2026, 12, 31, 23, 59, 59, tzinfo=UTC)  # nothing is in the way yet
+    assert planned(inside, policy=frozen("jan"), now=missed) == before
+    failed = RenewalState(failures=1, retry_at=datetime(2027, 1, 3, tzinfo=UTC))
+    assert planned(inside, failed, frozen("jan")).code == "overridden"
+    overridden = planned(inside, policy=frozen("2026-11-20..2027-01-31"))  # before is the first third of its life
+    assert (overridden.code, overridden.due) == ("overridden", parse_time(inside.renewal_date))
+    why = "; overrides the renewal freeze '2026-11-20..2027-01-31' (UTC), because waiting would risk expiry"
+    assert overridden.reason.endswith(why)
+
+
+def test_who_finds_itself_in_a_freeze_with_the_way_before_it_missed_waits_for_its_own_time() -> None:
+    inside = made(90, renewal_days="10")  # on January 21st
+    now = datetime(2027, 1, 5, tzinfo=UTC)
+    assert planned(inside, policy=frozen("jan"), now=now).due == parse_time(inside.renewal_date)
+
+
+def test_what_is_overdue_waits_for_the_next_allowed_time() -> None:
+    overdue, now = made(90), START + timedelta(days=72)  # a Wednesday
+    found = planned(overdue, policy=frozen(windows=("tue 06:00-10:00",)), now=now)
+    assert (found.code, found.due.strftime("%a"), 6 <= found.due.hour < 10) == ("calendar", "Tue", True)
+    assert found.due - now < timedelta(days=7)
+
+
+def test_a_window_of_the_ca_is_not_missed_for_a_freeze() -> None:
+    state = window_of(10, 12)
+    behind = planned(made(90), state, frozen("2026-11-12..2026-11-13"))
+    assert START + timedelta(days=10) < behind.due < START + timedelta(days=12)
+    past = planned(made(90), window_of(-3, -2), frozen("nov"))
+    assert past.code == "overridden"
+    assert past.due < START
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"expires": ""},
+        {"expires": "soon"},
+        {"expires": "0001-01-01 00:00:00 +0000 UTC"},
+        {"expires": "9999-12-31 23:59:59 +0000 UTC"},
+        {"expires": "1969-12-31 00:00:00 +0000 UTC"},
+        {"issued_at": 10**18},
+        {"issued_at": 0, "updated_at": -(10**17)},
+        {"issued_at": 0, "days": 2**31},
+    ],
+)
+def test_a_record_without_a_lifetime_that_makes_sense_has_no_plan(facts: dict[str, object]) -> None:
+    certificate = replace(made(90), **facts)  # type: ignore[arg-type]
+    assert plan(certificate, NOTHING, POLICY, START) is None
+    for forced_at in (None, START):
+        assert planned(certificate, RenewalState(forced="key leaked", forced_at=forced_at)).due == START
+
+
+def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_the_ca_suggests() -> None:
+    assert planned(made(90, renewal_count=1)) == planned(made(90))
+    found = planned(made(90, renewal_count=1), window_of(-3, -2))
+    assert found.due == START + timedelta(hours=6)
+    assert found.reason.endswith("; not before 2026-11-02 18:00 UTC, because the certificate has just been renewed")
+
+
+def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_makes_it_due() -> None:
+    yesterday = format_time(START - timedelta(days=1))
+    found = planned(made(90, renewal_count=1, renewal_date=yesterday))
+    assert found.due == START + timedelta(hours=6)
+    assert "just been renewed" in found.reason
+    assert planned(made(90, renewal_count=1, renewal_date=yesterday), RenewalState(forced="key leaked")).due == START
+    assert planned(made(2, renewal_count=1, renewal_date=yesterday)).due == START + timedelta(days=0.1)
+    seconds = planned(made(2 / 86400, renewal_count=1))  # as a CA makes it whose own life is over
+    assert seconds.due == START + timedelta(seconds=5)
+
+
+@pytest.mark.parametrize(
+    ("days", "window", "fits"),
+    [
+        (30.0005, "30", False),  # a CA whose clock is ahead
+        (32, "20-30", False),  # OpenBao and Vault as they are installed
+        (47, "45", False),
+        (100, "90", False),
+        (47, "20-30", True),
+        (89.99999, "60", True),  # somebody wants a new one every month
+    ],
+)
+def test_a_window_that_begins_soon_after_the_issuance_does_not_fit(days: float, window: str, fits: bool) -> None:
+    found = planned(made(days, renewal_days=window))
+    assert found.code == ("window" if fits else "share")
+    assert fits or found.due >= START + timedelta(days=days) * 2 / 3
+
+
+@pytest.mark.parametrize(("end", "due"), [(50, 60), (70, 70)])  # days
+def test_an_acme_client_has_until_the_last_third_of_a_life_or_the_end_of_its_window(end: int, due: int) -> None:
+    day = timedelta(days=1)
+    life, window = (
+        Life(START, START + 90 * day),
+        RenewalPlan(due=START, code="", reason="", start=START, end=START + end * day),
+    )
+    assert client_due(life, window) == START + due * day
+    assert client_late(life, window) == START + (due + 1) * day
+
+
+def test_attempts_that_a_clock_ahead_has_noted_are_forgotten_and_nothing_else() -> None:
+    ari = Suggestion(start=START, end=START)
+    lasting = RenewalState(leaf="f", ari_id="a", ari=ari, forced="key leaked", forced_at=START)
+    soon, later = START + timedelta(minutes=1), START + timedelta(days=3)
+    for noted_at, kept in ((soon, True), (later, False)):
+        failed = replace(lasting, failures=2, error="e", retry_at=later, noted_at=noted_at)
+        assert failed.at(START) == (failed if kept else lasting)
+    assert lasting.at(START) is lasting
+
+
+def test_a_record_of_another_program_says_for_how_long_it_is_valid_or_it_is_90_days() -> None:
+    end, record = START + timedelta(days=90), made(90, issued_at=0)
+    assert life_of(record) == Life(START, end)
+    assert life_of(replace(record, days=30)) == Life(START + timedelta(days=60), end)
+    for day, start in ((-5, START - timedelta(days=5)), (5, START)):
+        changed = milliseconds(START + timedelta(days=day))
+        assert life_of(replace(record, updated_at=changed)) == Life(start, end)
+    assert life_of(made(90, issued_at=milliseconds(end))) == Life(START, end), "its clock was ahead"
+
+
+@pytest.mark.parametrize(
+    ("days", "last_moment", "safe", "backstop"), [(90, 1, 7, 22.5), (40, 1, 4, 10), (10, 0.5, 1, 2.5)]
+)
+def test_what_delays_a_renewal_has_to_leave_time(days: int, last_moment: float, safe: float, backstop: float) -> None:
+    life = Life(START, START + timedelta(days=days))
+    left = (life.end - at for at in (life.last_moment, life.safe, life.backstop))
+    assert [one / timedelta(days=1) for one in left] == [last_moment, safe, backstop]
+
+
+def test_an_order_leaves_time_for_another_one_but_is_waited_for_also_when_it_is_late() -> None:
+    days = [Life(START, START + timedelta(days=90)).patience(START + timedelta(days=day)) for day in (70, 89.5, 100)]
+    assert days == [timedelta(days=10), timedelta(days=1), timedelta(days=1)]
+    assert Life(START, START + timedelta(days=5)).patience(START + timedelta(days=5)) == timedelta(days=0.5)
+
+
+def test_a_window_of_a_ca_has_its_start_and_not_its_end() -> None:
+    window = Suggestion(start=START, end=START + timedelta(days=2))
+    assert [window.covers(START + timedelta(days=days)) for days in (-1, 0, 1, 2)] == [False, True, True, False]

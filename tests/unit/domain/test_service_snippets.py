@@ -1,0 +1,22 @@
+from __future__ import annotations
+
+from acme_manager.domain.certificate import Certificate, quoted
+from acme_manager.domain.service_snippets import APACHE, CADDY, HAPROXY, NGINX, TOMCAT, entry_lines, entry_of, paths_for
+
+
+def test_the_agent_writes_what_each_server_reads_and_lets_it_into_the_folder() -> None:
+    written = {"fullchain": (".fullchain.pem", ".key"), "combined": (".combined.pem",), "pkcs12": (".p12",)}
+    for server in (NGINX, APACHE, HAPROXY, CADDY, TOMCAT):
+        (made,) = server.more["formats"]
+        assert written[made] == server.files
+        assert ("owner" in server.more) == bool(server.common), "others than root have to get there"
+
+
+def test_a_server_reads_the_files_that_the_agent_writes() -> None:
+    made = Certificate(owner="eve", issuer="le", domain="a.example", serial="1", quoted_csr=quoted("x"))
+    assert entry_of(made) == {"issuer": "le", "domain": "a.example"}
+    assert paths_for(TOMCAT, entry_of(made), "/etc/x/") == ["/etc/x/le/a.example.p12"]
+    assert entry_lines({"name": "büro", "domain": "a.example"}) == "  - name: büro\n    domain: a.example\n"
+    files = paths_for(CADDY, {"name": "web"}, "/etc/x/")
+    assert {file.partition(".")[0] for file in files} == {"/etc/x/web"}
+    assert len(files) == 2

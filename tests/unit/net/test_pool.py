@@ -1,0 +1,171 @@
+"""Which way a request takes, and what is said if it takes none."""
+
+from __future__ import annotations
+
+import ssl
+import traceback
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
+
+import attrs
+import httpx
+import pytest
+import trio
+
+from acme_manager.net.pool import Connections, KeptConnections
+
+
+@attrs.define
+class Answering:
+    """A server on this machine that remembers what it is asked. It answers as a proxy for any address."""
+
+    url: str
+    asked: list[bytes] = attrs.field(factory=list)
+    connections: int = 0
+
+
+@asynccontextmanager
+async def answering() -> AsyncIterator[Answering]:
+    async def serve(stream: trio.SocketStream) -> None:
+        server.connections += 1
+        async with stream:
+            while head := bytes(await stream.receive_some(65536)):
+                server.asked.append(head)
+                await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+
+    async with trio.open_nursery() as nursery:
+        listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+        server = Answering(f"http://127.0.0.1:{listeners[0].socket.getsockname()[1]}")
+        yield server
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def saying(answer: bytes, step: int = 1000) -> AsyncIterator[str]:
+    """A server that answers whatever comes first in each connection, in pieces, and closes it."""
+
+    async def serve(stream: trio.SocketStream) -> None:
+        async with stream:
+            await stream.receive_some(65536)
+            for start in range(0, len(answer), step):
+                await stream.send_all(answer[start : start + step])
+
+    async with trio.open_nursery() as nursery:
+        listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+        yield f"http://127.0.0.1:{listeners[0].socket.getsockname()[1]}"
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def connections(environ: Mapping[str, str]) -> AsyncIterator[httpx.AsyncClient]:
+    wire = Connections(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), environ, most=2, idle=5)
+    async with httpx.AsyncClient(transport=wire) as client:
+        yield client
+
+
+async def test_each_request_takes_the_way_of_its_own_address() -> None:
+    async with answering() as server, answering() as proxy:
+        environ = {"HTTP_PROXY": proxy.url, "NO_PROXY": "10.0.0.0/8"}
+        async with connections(environ) as client:
+            secret = {"Authorization": "Bearer hush"}
+            assert (await client.get(f"{server.url}/a", headers=secret)).text == "ok"
+            assert (await client.get("http://acme.test/b")).text == "ok"
+            assert (await client.get(f"{server.url}/c", headers=secret)).text == "ok"
+        assert [head.split()[1] for head in server.asked] == [b"/a", b"/c"]
+        assert [head.split()[1] for head in proxy.asked] == [b"http://acme.test/b"]
+        assert b"hush" not in b"".join(proxy.asked)
+
+
+@pytest.mark.parametrize(("longest", "needed"), [(600, 1), (0, 3)])
+async def test_a_connection_is_used_again_but_not_for_ever(
+    monkeypatch: pytest.MonkeyPatch, longest: float, needed: int
+) -> None:
+    monkeypatch.setattr("acme_manager.net.pool._LONGEST_USE", longest)
+    async with answering() as server, connections({}) as client:
+        for _ in range(3):
+            await client.get(server.url)
+        assert server.connections == needed
+
+
+async def test_connections_that_nobody_needs_are_closed_while_others_are_used() -> None:
+    wire = KeptConnections(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), most=5, idle=5)
+    async with answering() as server, httpx.AsyncClient(transport=wire) as client:
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(client.get, server.url)
+        assert len(wire._idle) == 3
+        wire._idle[0]._expires = wire._idle[1]._expires = 0.0
+        await client.get(server.url)
+        assert len(wire._idle) == 1
+        assert server.connections == 3
+
+
+async def test_a_proxy_that_can_not_be_used_concerns_only_the_requests_that_need_it() -> None:
+    async with answering() as server, connections({"all_proxy": "socks5://127.0.0.1:1"}) as client:
+        assert (await client.get(server.url)).text == "ok"
+        with pytest.raises(httpx.ProxyError, match=r"^all_proxy specifies a SOCKS proxy"):
+            await client.get("http://acme.test")
+
+
+async def test_a_server_without_tls_is_told_apart_from_a_broken_handshake() -> None:
+    async with answering() as server, connections({}) as client:
+        with pytest.raises(httpx.ConnectError, match="it does not speak TLS"):
+            await client.get(server.url.replace("http:", "https:"))
+
+
+@pytest.mark.parametrize("proxied", [False, True])
+async def test_a_header_that_can_not_be_sent_is_not_quoted(*, proxied: bool) -> None:
+    headers = {"X-Vault-Token": "hush\nhush"}
+    async with answering() as server, connections({"http_proxy": server.url}) as client:
+        with pytest.raises(httpx.LocalProtocolError, match="a header has characters that can't be sent") as caught:
+            await client.get("http://acme.test" if proxied else server.url, headers=headers)
+        assert "hush" not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    ("answer", "body"),
+    [
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\nX: 1\r\n\r\n", b"abcde"),
+        (b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabcde", b"abcde"),
+        (
+            b"HTTP/1.1 103 Early Hints\r\nLink: </x.css>; rel=preload\r\n\r\n" * 2
+            + b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabcde",
+            b"abcde",
+        ),
+        (b"HTTP/1.1 200 OK\r\n\r\nabcde", b"abcde"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nabcde", None),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\nConnection: close\r\n\r\nabcde", None),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n", None),
+        (b"HTTP/1.1 200 OK\r\nContent-", None),
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("step", [1, 7, 1000])
+async def test_a_response_arrives_in_any_pieces_and_whole_or_not_at_all(
+    answer: bytes, body: bytes | None, step: int
+) -> None:
+    async with saying(answer, step) as url, connections({}) as client:
+        if body is None:
+            with pytest.raises(httpx.RemoteProtocolError, match="the connection was closed"):
+                await client.get(url)
+        else:
+            assert (await client.get(url)).content == body
+
+
+async def test_a_chunk_that_is_longer_than_it_says_is_refused() -> None:
+    answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcdef\r\n0\r\n\r\n"
+    async with saying(answer) as url, connections({}) as client:
+        with pytest.raises(httpx.RemoteProtocolError, match="longer than its declared size"):
+            await client.get(url)
+
+
+async def test_a_server_may_refuse_a_long_request_before_it_has_read_it() -> None:
+    async with saying(b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno") as url, connections({}) as client:
+        for _ in range(2):
+            assert (await client.post(url, content=bytes(16 * 1024 * 1024))).status_code == 413
+
+
+async def test_a_request_that_could_not_be_sent_says_why() -> None:
+    async with saying(b"") as url, connections({}) as client:
+        with pytest.raises(httpx.WriteError, match=r"Connection reset by peer|Broken pipe"):
+            await client.post(url, content=bytes(16 * 1024 * 1024))

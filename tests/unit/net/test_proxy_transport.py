@@ -1,0 +1,222 @@
+"""What a company's proxy refuses is told as its refusal, and costs no account."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import attrs
+import httpx
+import pytest
+import trio
+import trustme
+
+from acme_manager.agent.server.client import foreign
+from acme_manager.net.errors import causes
+from acme_manager.net.pool import Connections
+from acme_manager.net.proxy_config import ProxyUnusable
+from acme_manager.net.proxy_transport import _password
+from acme_manager.net.tls import FollowedTrust, client_tls
+from acme_manager.util.files import replace_text
+
+WRONG = "407 Proxy Authentication Required"
+
+
+@attrs.define
+class Company:
+    """A proxy that answers every request with the same status."""
+
+    port: int = 0
+    status: str = WRONG
+    heads: list[bytes] = attrs.field(factory=list)
+
+    def variable(self, user: str = "svc-acme:expired@", scheme: str = "http") -> Mapping[str, str]:
+        return dict.fromkeys(("HTTPS_PROXY", "http_proxy"), f"{scheme}://{user}localhost:{self.port}")
+
+    @property
+    def passwords(self) -> int:
+        return sum(b"Proxy-Authorization: Basic" in head for head in self.heads)
+
+
+@asynccontextmanager
+async def company(status: str = WRONG, tls: ssl.SSLContext | None = None) -> AsyncIterator[Company]:
+    async def serve(stream: trio.abc.Stream) -> None:
+        if tls is not None:
+            stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
+        async with stream:
+            with trio.move_on_after(20):
+                try:
+                    proxy.heads.append(bytes(await stream.receive_some(65536)))
+                    await stream.send_all(f"HTTP/1.1 {proxy.status}\r\nContent-Length: 0\r\n\r\n".encode())
+                except trio.BrokenResourceError:  # the client does not trust it
+                    pass
+
+    proxy = Company(status=status)
+    async with trio.open_nursery() as nursery:
+        listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+        proxy.port = listeners[0].socket.getsockname()[1]
+        yield proxy
+        nursery.cancel_scope.cancel()
+
+
+async def ask(
+    environ: Mapping[str, str], url: str = "https://ca.example/dir", tls: ssl.SSLContext | None = None
+) -> str:
+    """Return why there is no answer. Each caller has connections of its own, as our parts do."""
+    wire = Connections(tls or client_tls(), environ, most=2, idle=5)
+    with pytest.raises(httpx.ProxyError) as caught:
+        async with httpx.AsyncClient(transport=wire) as client:
+            await client.get(url)
+    said = str(caught.value)
+    assert "expired" not in said
+    return ("final: " if isinstance(caught.value, ProxyUnusable) else "passing: ") + said
+
+
+async def test_a_password_that_the_proxy_refuses_is_sent_once_whoever_needs_it_and_again_after_an_hour() -> None:
+    async with company() as proxy:
+        said = await ask(proxy.variable())
+        assert said.startswith(f"final: HTTPS_PROXY specifies the proxy localhost:{proxy.port}, which rejects the user")
+        assert await ask(proxy.variable(), "https://vault.example") == said
+        assert await ask(proxy.variable(), "http://vault.example") == said.replace("HTTPS_PROXY", "http_proxy")
+        assert proxy.passwords == 1
+
+        await ask(proxy.variable("svc-acme:another@"))
+        assert proxy.passwords == 2
+
+        _password(proxy.variable()["HTTPS_PROXY"]).refused_until = trio.current_time()
+        await ask(proxy.variable())
+        assert proxy.passwords == 3
+
+
+async def test_many_connections_at_once_send_a_wrong_password_once() -> None:
+    async with company() as proxy, trio.open_nursery() as nursery:
+        for number in range(9):
+            nursery.start_soon(ask, proxy.variable(), f"https://host{number}.example")
+    assert proxy.passwords == 1
+
+
+async def test_a_proxy_without_tunnels_is_asked_once_as_well() -> None:
+    async with company() as proxy:
+        for _ in range(2):
+            assert "rejects the user name and password" in await ask(proxy.variable(), "http://vault.example")
+        assert proxy.passwords == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "told"),
+    [
+        (WRONG, "final: {}, which requires a user name and password (407 Proxy Authentication Required)"),
+        ("403 No <b>way</b>", "final: {}, which denies access to ca.example:443 (403 Forbidden): allow this"),
+        ("499 Odd", "final: {}, which denies access to ca.example:443 (499): allow this"),
+        ("502 Bad Gateway", "passing: {}, which can't reach ca.example:443 (502 Bad Gateway); list ca.example in NO"),
+    ],
+)
+async def test_what_the_proxy_refuses_is_told_as_its_refusal(status: str, told: str) -> None:
+    async with company(status) as proxy:
+        place = f"HTTPS_PROXY specifies the proxy localhost:{proxy.port}"
+        assert (await ask(proxy.variable(""))).startswith(told.format(place))
+
+
+@pytest.mark.parametrize("status", ["403 Forbidden", "503 Service Unavailable"])
+async def test_an_agent_without_tls_learns_that_the_answer_may_be_the_proxy_s(status: str) -> None:
+    async with company(status) as proxy:
+        wire = Connections(client_tls(), proxy.variable(""), most=1, idle=5)
+        async with httpx.AsyncClient(transport=wire) as client:
+            answer = await client.get("http://acme.example/api/v1/token/self")
+    assert foreign(answer) == (
+        f"http://acme.example/api/v1/token/self answered with nothing (HTTP status {status[:3]}); http_proxy specifies "
+        f"the proxy localhost:{proxy.port}, which may have answered itself; list acme.example in NO_PROXY if it can be "
+        "reached directly"
+    )
+
+
+async def test_a_proxy_that_is_off_is_named() -> None:
+    async with company() as proxy:
+        pass
+    for url in ("https://ca.example", "http://ca.example"):
+        said = await ask(proxy.variable(), url)
+        assert said.startswith("passing: ")
+        assert (
+            said.endswith(
+                f"_PROXY specifies the proxy localhost:{proxy.port}, which can't be reached: Connection refused"
+            )
+            or "http_proxy" in said
+        )
+
+
+async def test_a_proxy_that_speaks_tls_is_trusted_with_the_roots_of_the_connection() -> None:
+    ca, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("localhost").configure_cert(server)
+    async with company("403 Forbidden", server) as proxy:
+        environ, trusting = proxy.variable("", "https"), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        said = await ask(environ)
+        assert "whose TLS certificate is not trusted (unable to get local issuer certificate); add its issuer's" in said
+        ca.configure_trust(trusting)
+        assert "which denies access to ca.example:443" in await ask(environ, tls=trusting)
+
+
+@pytest.mark.parametrize("whose", ["the system's", "the connection's"])
+async def test_a_proxy_s_new_ca_is_trusted_without_a_restart_once_its_root_is_installed(
+    whose: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca, server, roots = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "roots"
+    ca.issue_cert("localhost").configure_cert(server)
+    replace_text(roots, trustme.CA().cert_pem.bytes().decode())
+    if whose == "the system's":
+        monkeypatch.setenv("SSL_CERT_FILE", str(roots))
+    tls = client_tls() if whose == "the system's" else FollowedTrust(partial(client_tls, roots), roots)
+    async with company("403 Forbidden", server) as proxy:
+        wire = Connections(tls, proxy.variable("", "https"), most=1, idle=0)
+        async with httpx.AsyncClient(transport=wire) as client:
+            with pytest.raises(httpx.ProxyError, match="is not trusted"):
+                await client.get("https://ca.example")
+            replace_text(roots, ca.cert_pem.bytes().decode())
+            with pytest.raises(httpx.ProxyError, match="denies access"):
+                await client.get("https://ca.example")
+
+
+async def test_the_certificate_of_a_proxy_is_not_taken_for_that_of_the_server() -> None:
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trustme.CA().issue_cert("localhost").configure_cert(server)
+    async with (
+        company("403 Forbidden", server) as proxy,
+        httpx.AsyncClient(transport=Connections(client_tls(), proxy.variable("", "https"), most=1, idle=0)) as client,
+    ):
+        with pytest.raises(httpx.ProxyError) as caught:
+            await client.get("https://ca.example")
+    assert not [one for one in causes(caught.value) if isinstance(one, ssl.SSLError)]
+
+
+async def test_a_proxy_that_looks_into_tls_is_trusted_with_its_ca() -> None:
+    ca, server, trusting = (
+        trustme.CA(),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+    )
+    ca.issue_cert("ca.example").configure_cert(server)
+    ca.configure_trust(trusting)
+
+    async def serve(stream: trio.SocketStream) -> None:
+        async with stream:
+            assert (await stream.receive_some(65536)).startswith((b"CONNECT ca.example:443 ", b"CONNECT alias.example"))
+            await stream.send_all(b"HTTP/1.1 200 Connection established\r\n\r\n")
+            inside = trio.SSLStream(stream, server, server_side=True, https_compatible=True)
+            with suppress(trio.BrokenResourceError):  # the client does not trust it
+                await inside.receive_some(65536)
+                await inside.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+
+    async with trio.open_nursery() as nursery:
+        listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+        environ = Company(port=listeners[0].socket.getsockname()[1]).variable()
+        async with httpx.AsyncClient(transport=Connections(client_tls(), environ, most=1, idle=0)) as client:
+            with pytest.raises(httpx.ConnectError, match=r"^its TLS certificate is not trusted \(unable to get"):
+                await client.get("https://ca.example/dir")
+        async with httpx.AsyncClient(transport=Connections(trusting, environ, most=1, idle=0)) as client:
+            assert (await client.get("https://ca.example/dir")).text == "ok"
+        named = FollowedTrust(lambda: trusting, server_name="ca.example")
+        async with httpx.AsyncClient(transport=Connections(named, environ, most=1, idle=0)) as client:
+            assert (await client.get("https://alias.example/dir")).text == "ok"
+        nursery.cancel_scope.cancel()

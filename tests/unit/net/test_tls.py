@@ -1,0 +1,129 @@
+"""Which private CAs are accepted: the same ones with every Python."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import NameOID
+from structlog.testing import capture_logs
+
+from acme_manager.agent.flags import ClientFlags
+from acme_manager.agent.server.credentials import access
+from acme_manager.api.tls import new_server_context, shake_hands
+from acme_manager.config.model import IssuerConfig
+from acme_manager.config.ui import OidcConfig
+from acme_manager.http01 import s3
+from acme_manager.issuance.transport import tls_context
+from acme_manager.net.tls import client_tls
+from acme_manager.oidc import provider
+from acme_manager.util.files import replace_text
+
+NOW = datetime.now(UTC)  # noqa: TID251
+
+
+@pytest.fixture
+def house(tmp_path: Path) -> Path:
+    """The CA of a house as older tools make it, without key identifiers, and a certificate for localhost."""
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "House")])
+    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
+    parts: list[tuple[str, x509.Name, x509.ExtensionType]] = [
+        ("ca", name, x509.BasicConstraints(ca=True, path_length=None)),
+        ("server", x509.Name([]), x509.SubjectAlternativeName([x509.DNSName("localhost")])),
+    ]
+    for (file, subject, extension), key in zip(parts, keys, strict=True):
+        builder = x509.CertificateBuilder(name, subject, key.public_key(), x509.random_serial_number())
+        builder = builder.not_valid_before(NOW - timedelta(1)).not_valid_after(NOW + timedelta(30))
+        made = builder.add_extension(extension, critical=False).sign(keys[0], hashes.SHA256())
+        (tmp_path / file).write_bytes(made.public_bytes(Encoding.PEM))
+    (tmp_path / "key").write_bytes(keys[1].private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    return tmp_path
+
+
+@pytest.fixture(params=[False, True], ids=["older-python", "newer-python"])
+def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What `ssl.create_default_context` returns before Python 3.13, and since."""
+    original, ours = ssl.create_default_context, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+
+    def create(*args: Any, **kwargs: Any) -> ssl.SSLContext:
+        context = original(*args, **kwargs)
+        context.verify_flags = context.verify_flags | ours if request.param else context.verify_flags & ~ours
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", create)
+
+
+def _issuer(root: Path) -> ssl.SSLContext:
+    return tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example", ca_bundle=root), {})
+
+
+def _lego(root: Path) -> ssl.SSLContext:
+    return tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {"LEGO_CA_CERTIFICATES": str(root)})
+
+
+def _oidc(root: Path) -> ssl.SSLContext:
+    return provider.tls_context(OidcConfig(issuer_url="https://id.example", client_id="x", ca_file=root))
+
+
+def _agent(root: Path) -> ssl.SSLContext:
+    flags = ClientFlags(tls_ca_file=str(root), manager_url="https://localhost/api/v1", manager_token="x")
+    found = access(flags, {}).tls
+    assert found is not None
+    return found
+
+
+@pytest.mark.usefixtures("python")
+@pytest.mark.parametrize("context", [client_tls, _issuer, _lego, _oidc, _agent, s3._trust])
+def test_the_root_that_a_user_names_is_enough_also_if_it_is_of_an_older_kind(
+    house: Path, context: Callable[[Path], ssl.SSLContext]
+) -> None:
+    server = new_server_context()
+    server.load_cert_chain(house / "server", house / "key")
+    assert shake_hands(server, context(house / "ca"), "localhost")
+    with pytest.raises(ssl.SSLCertVerificationError, match="Hostname mismatch"):
+        shake_hands(server, context(house / "ca"), "elsewhere.example")
+
+
+@pytest.mark.parametrize("context", [_issuer, _lego, s3._trust])
+def test_a_file_with_roots_counts_from_the_next_connection_after_its_replacement(
+    house: Path, context: Callable[[Path], ssl.SSLContext]
+) -> None:
+    server, roots = new_server_context(), house / "roots"
+    server.load_cert_chain(house / "server", house / "key")
+    ca, other = (house / "ca").read_text(), trustme.CA().cert_pem.bytes().decode()
+    with capture_logs() as log:
+        kept = context(roots)
+    assert "No such file" in log[0]["error"]
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake_hands(server, kept, "localhost")
+    replace_text(roots, other)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake_hands(server, kept, "localhost")
+    replace_text(roots, ca)
+    assert shake_hands(server, kept, "localhost")
+    replace_text(roots, "no certificate")
+    with capture_logs() as log:
+        assert shake_hands(server, kept, "localhost")
+    assert [one["event"].partition(";")[0] for one in log] == ["can't read the changed CA bundle"]
+    replace_text(roots, other)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake_hands(server, kept, "localhost")
+
+
+@pytest.mark.usefixtures("python")
+def test_clients_of_an_older_private_ca_are_accepted(house: Path) -> None:
+    server, client = new_server_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for context in (server, client):
+        context.load_cert_chain(house / "server", house / "key")
+        context.load_verify_locations(house / "ca")
+    server.verify_mode = ssl.CERT_REQUIRED
+    assert shake_hands(server, client, "localhost")

@@ -1,0 +1,75 @@
+"""What is sent to people, and what errors say about it."""
+
+from __future__ import annotations
+
+import pytest
+from markdown_it import MarkdownIt
+
+from acme_manager.notifiers.apprise_program import escaped, inert
+from acme_manager.notifiers.send import MessageFailed, masked, signature
+
+
+@pytest.mark.parametrize(
+    ("url", "said", "shown"),
+    [
+        ("mailto://joe:pass%20word@mail.test", "no pass word for joe at mail.test", "no *** for joe at mail.test"),
+        ("ntfy://joe:p@ss.word@ntfy.test/x", "ntfy.test, ss.word: no", "***, ***: no"),
+        ("json://joe:p/a@ss.word/x", "can't find ss.word", "can't find ***"),
+        ("tgram://123456:secret/chat", "can't load tgram://123456:secret/chat", "can't load tgram://***:***/***"),
+        ("slack://T1JJ3T3L2/A1BRTD4JD", "T1JJ3T3L2 is refused", "*** is refused"),
+        ("https://h.test/hooks/abcdef?key=topsecret", "h.test: topsecret", "h.test: ***"),
+    ],
+)
+def test_errors_have_no_part_of_an_address_that_may_be_secret(url: str, said: str, shown: str) -> None:
+    assert masked(said, url) == shown
+
+
+def test_the_signature_is_that_of_standard_webhooks() -> None:
+    # The example of the specification's libraries.
+    body = b'{"test": 2432232314}'
+    secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
+    expected = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
+    assert signature(secret, "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, body) == expected
+
+
+def test_a_secret_that_is_not_one_is_refused_with_what_makes_one() -> None:
+    with pytest.raises(MessageFailed, match="openssl rand"):
+        signature("whsec_no base64", "id", 0, b"")
+
+
+NAMES = (
+    "*.a.example and *.b.example",
+    "_acme-challenge._tcp.example",
+    "[log in](https://x.example)",
+    "[log in]\\(https://x.example)",
+    "**bold** ~~gone~~ `code` ||hidden||",
+    "# heading",
+    "- item",
+    "> quote",
+    "<https://x.example|log in>",
+    "<b>x</b> <!channel> <@U123>",
+    "@everyone, (@here) @**all** <@&123>",
+)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_name_is_text_where_a_service_reads_markdown(name: str) -> None:
+    blocks = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").parse(escaped(inert(name)))
+    assert [one.type for one in blocks] == ["paragraph_open", "inline", "paragraph_close"]
+    parts = blocks[1].children or []
+    assert {one.type for one in parts} <= {"text", "text_special"}
+    assert "".join(one.content for one in parts).replace("\u200b", "") == name
+
+
+@pytest.mark.parametrize("name", ["@everyone", "(@here)", "<!channel>", "<@U123>", "<users/all>", "[a](https://b)"])
+def test_nothing_that_services_look_for_is_left_in_a_name(name: str) -> None:
+    assert name.strip("()") not in inert(name)
+
+
+def test_mattermost_makes_no_link_of_what_slack_would_take_for_one() -> None:
+    assert escaped(inert("<https://x.example|log in>")) == "<\u200bhttps://x.example\\|log in>"
+
+
+def test_addresses_stay_as_they_are() -> None:
+    said = "Details: https://acme.example.com/ui/certificate?owner=a_b&name=*.example.com, ask joe@example.com, 1 < 2"
+    assert escaped(inert(said)) == said

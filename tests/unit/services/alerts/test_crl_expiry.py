@@ -1,0 +1,122 @@
+"""The forecast, alerts, pages and metrics about CRLs that expire on hosts."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from acme_manager.domain.condition import Tone
+from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.times import rfc3339
+from acme_manager.errors import InvalidRequest, IssuerUnavailable
+from acme_manager.services.activity.host_reports import decode_report, encode_report
+from tests.unit.api.test_forecast import api, clock, forecast, monitored
+from tests.unit.services.world import NOW
+from tests.unit.web.browser import administrator
+
+__all__ = ["api", "clock"]
+
+DAY = timedelta(days=1)
+HOUR = timedelta(hours=1)
+
+
+def crl(lifetime=14 * DAY, *, since=NOW, issuer="test", **fields):
+    return InstalledCrl(issuer=issuer, this_update=rfc3339(since), next_update=rfc3339(since + lifetime), **fields)
+
+
+def report(api, *crls, host="gate", **options):
+    api.services.reports.take("alice", Report(host=host, crls=crls), **options)
+
+
+async def crl_alerts(api, owner=None):
+    alerts = api.services.alerts
+    found = alerts.of(await alerts.look(), owner and owner.__eq__)
+    return [alert for alert in found.values() if " CRL " in alert.key]
+
+
+async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days_before_expiry(api, clock):
+    report(api, crl())
+    assert "until" not in await forecast(api)
+    clock.at += 2 * DAY
+    api.world.findings.note("test", None)
+    predicted = await forecast(api)
+    assert (predicted["until"], predicted["host"], predicted["crl_issuer"]) == (14, "gate", "test")
+    assert "certificate" not in predicted
+    assert await monitored(api) == 14
+    assert await crl_alerts(api) == []
+
+    clock.at = NOW + 10 * DAY
+    [alert] = await crl_alerts(api)
+    assert (alert.tone, alert.by) == (Tone.WARN, NOW + 14 * DAY)
+    assert alert.detail.endswith(entry_of("host CRL").advice)
+    assert await crl_alerts(api, "alice") == [alert]
+    assert await crl_alerts(api, "bob") == []
+    admin = await administrator(api)
+    assert "the CRL of test on gate will expire" in (await admin.get("")).text
+    assert "CRL expires soon" in (await admin.get("hosts")).text
+    metrics = await (await api.client.get("/metrics")).get_data(as_text=True)
+    labels = '{owner="alice",host="gate",issuer="test"}'
+    assert f"host_crl_expiry_timestamp_seconds{labels} {(NOW + 14 * DAY).timestamp()}\n" in metrics
+    assert f"host_crl_warning_timestamp_seconds{labels} {(NOW + 10 * DAY).timestamp()}\n" in metrics
+
+    clock.at = NOW + 15 * DAY
+    [expired] = await crl_alerts(api)
+    assert (expired.key, expired.tone, expired.worse) == (alert.key, Tone.BAD, NOW + 14 * DAY)
+    report(api, crl(since=clock.at))
+    assert await crl_alerts(api) == []
+    assert "until" not in await forecast(api)
+
+
+@pytest.mark.parametrize("lifetime", [HOUR, 3 * DAY, 14 * DAY])
+async def test_healthy_host_causes_no_alert_whatever_the_crl_lifetime(api, lifetime):
+    report(api, crl(lifetime, since=NOW - lifetime * 2 / 3))
+    assert await crl_alerts(api) == []
+    assert "until" not in await forecast(api)
+
+
+async def test_short_lived_crl_alerts_as_soon_as_the_agent_counts_as_stopped(api, clock):
+    report(api, crl(3 * DAY))
+    clock.at += DAY + HOUR
+    assert len(await crl_alerts(api)) == 1
+
+
+async def test_forecast_counts_a_failed_update_an_unavailable_issuer_and_an_offline_root(api):
+    report(api, crl(update_failed=True))
+    assert (await forecast(api))["until"] == 14
+    report(api, crl(), crl(1000 * DAY, since=NOW - 970 * DAY))
+    assert (await forecast(api))["until"] == 30
+    api.world.findings.note("test", IssuerUnavailable("sealed"))
+    assert (await forecast(api))["until"] == 14
+
+
+async def test_agents_with_limited_tokens_on_one_host_keep_each_others_crls(api):
+    def sees_nothing(_installed):
+        return False
+
+    def reported_issuers():
+        [host] = api.services.reports.of_host("alice", "gate")
+        return [crl.issuer for crl in decode_report(host.key, encode_report(host)).report.crls]
+
+    with_certificate = Report(host="gate", certificates=(Installed(name="web"),))
+    api.services.reports.take("alice", with_certificate, sees=lambda _: True, sender="web")
+    report(api, crl(), sees=sees_nothing, sender="proxy")
+    api.services.reports.take("alice", with_certificate, sees=lambda _: True, sender="web")
+    assert reported_issuers() == ["test"]
+    report(api, sees=sees_nothing, sender="proxy")
+    assert reported_issuers() == []
+
+
+async def test_report_stored_by_an_earlier_release_has_no_crls():
+    host = decode_report("alice/gate", '{"at":1,"report":{"host":"gate"},"senders":["t"]}')
+    assert (host.report.crls, host.crl_senders) == ((), {})
+
+
+@pytest.mark.parametrize(
+    "time", ["", "soon", "2027-01-01T00:00:00", "0001-01-01T00:00:00Z", "9999-12-31T23:00:00-05:00"]
+)
+async def test_report_with_an_unusable_expiry_time_is_refused(api, time):
+    with pytest.raises(InvalidRequest, match="crls/0/next_update"):
+        report(api, InstalledCrl(issuer="test", this_update=rfc3339(NOW), next_update=time))

@@ -1,0 +1,815 @@
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import attrs
+import pytest
+import trio
+from msgspec.structs import replace
+from structlog.testing import capture_logs
+
+from acme_manager.config.model import Common
+from acme_manager.domain.bulk_operation import Operation, OperationKind, OperationState, Selector
+from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.issued import serials_of, with_serial
+from acme_manager.domain.keys import describe
+from acme_manager.domain.renewal_plan import RenewalState
+from acme_manager.domain.request import OperationParams, RenewParams
+from acme_manager.domain.times import milliseconds
+from acme_manager.errors import (
+    Conflict,
+    InvalidRequest,
+    IssuanceFailed,
+    IssuerUnavailable,
+    OperationNotFound,
+    Problem,
+    StorageUnavailable,
+)
+from acme_manager.ports import RenewalInfo
+from acme_manager.storage import keys
+from tests.fakes.ca import MemoryCa
+from tests.fakes.single_node import SingleNode
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.backup.test_content import restore, saved
+from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.operating import open_operating
+from tests.unit.services.renewing import DAY, HOUR
+from tests.unit.services.world import ALICE, NOW, FixedClock, wish, with_limits
+
+FROZEN = Common(renewal_freezes=("nov-dec",))
+
+
+async def test_all_are_replaced_by_new_keys_whatever_the_calendar_says_and_the_old_ones_revoked(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating(common=FROZEN) as operating:
+        before = await operating.make(20)
+        with capture_logs() as logs:
+            operation = await operating.start(all=True, revoke=True)
+            assert (operation.id, operation.total, operation.state) == ("1", 20, OperationState.RUNNING)
+            await trio.sleep(10)
+        state, progress = await operating.look()
+        assert (state, progress.total, progress.left) == ("done", 20, 0)
+        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert not {one.serial for one in before} & {one.serial for one in operating.certificates}
+        assert operating.revoked == [4] * 20
+        assert len(operating.renewing.ca.placed) == 40
+        said = {one["event"]: one for one in logs}
+        assert said["operation started"]["selector"] == {"all": True}
+        assert said["certificate issued"]["reason"] == "bulk operation 1: replace"
+        assert said["operation done"]["id"] == "1"
+        assert operating.items("1", "left") is None  # it is over
+        await trio.sleep(DAY)
+        assert len(operating.renewing.ca.placed) == 40
+
+
+async def test_who_asks_late_about_an_operation_keeps_nothing_in_memory(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating() as operating:
+        await operating.make(2)
+        operations, running = operating.renewing.world.operations, await operating.start(all=True)
+        await trio.sleep(10)
+        assert (await operating.look())[0] == "done"
+        assert (await operations.progress(running)).left == 0
+        assert not operations.surveys._known
+
+
+async def test_only_what_is_selected_is_renewed(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating() as operating:
+        await operating.make(3)
+        await operating.make(1, name="other", labels="team=web", key_type="ec384")
+        await operating.start("renew", key_types=("EC384",), labels=("team",), owners=("alice",))
+        await trio.sleep(10)
+        assert [one.name for one in operating.certificates if one.renewal_count] == ["other"]
+        with pytest.raises(InvalidRequest, match="nothing to do for this selection"):
+            await operating.start("renew", owners=("bob",))
+        with pytest.raises(InvalidRequest, match="did you mean 'alice'"):
+            await operating.start("renew", owners=("alcie",))
+        serials = [one.serial for one in operating.certificates if one.domain == "1.example"]
+        await operating.start("renew", serials=tuple(f"0{one}".upper() for one in serials))
+        await trio.sleep(10)
+        assert [one.domain for one in operating.certificates if one.renewal_count] == ["0.example", "1.example"]
+        assert operating.revoked == []
+
+
+async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(run=False) as operating:
+        [first] = await operating.make(1)
+        world = operating.renewing.world
+        for owner in ("bob", "!carol"):
+            world.state.publish(replace(first, owner=owner))
+
+        async def owners(*named: str) -> set[str]:
+            return {one.owner for one in await world.operations.selected(OperationParams(owners=named))}
+
+        assert await owners("!alice") == {"bob", "!carol"}
+        assert await owners("!alice", "!bob") == {"!carol"}
+        assert await owners("!carol") == {"!carol"}
+        for wrong in (["!alcie"], ["!carol", "!alice"], ["!alice", "!bob", "!!carol"]):
+            with pytest.raises(InvalidRequest, match="excludes an owner"):
+                await owners(*wrong)
+
+
+async def test_the_client_of_an_earlier_certificate_is_to_renew_it(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating() as operating:
+        (made,) = await operating.make(1)
+        state, until = operating.renewing.world.state, milliseconds(NOW + timedelta(days=50))
+        theirs = replace(made, acme_account="certbot", others=f"a1:1:{until},b2:1:{until}:replaced")
+        state.publish(theirs)
+        await operating.start("replace", serials=("0A:1",))
+        await trio.sleep(10)
+        running, progress = await operating.look()
+        assert (running, progress.total, progress.left, progress.waiting_for_host) == ("running", 1, 1, 1)
+        assert state.demands_on(with_serial(theirs, "a1")).forced == "bulk operation 1: replace"
+        assert state.demands_on(theirs).forced == ""  # nobody has named that one
+        state.publish(replace(theirs, others=f"a1:1:{until}:replaced"))
+        await trio.sleep(10)
+        finished, progress = await operating.look()
+        assert (finished, progress.done, operating.revoked) == ("done", 1, [])
+
+
+def test_what_an_acme_client_uses_is_replaced_before_it_is_revoked() -> None:
+    replacing = Operation(
+        id="1",
+        kind=OperationKind.REPLACE,
+        selector=Selector(serials=("a1",)),
+        revoke=True,
+        started_at=5,
+        total=1,
+        since=5,
+    )
+    revoking = attrs.evolve(replacing, kind=OperationKind.REVOKE, revoke=False)
+    used = Certificate(owner="alice", issuer="le", domain="a.example", acme_account="x", others="a1:1:9,b2:1:9")
+    replaced, new = replace(used, others="a1:1:9:replaced"), replace(used, others="a1:6:9")
+    for operation, certificate, now, awaits, ends in (
+        (replacing, used, 8, {"a1"}, set()),
+        (replacing, replaced, 8, set(), {"a1"}),
+        (replacing, replace(used, acme_account=""), 8, set(), {"a1"}),
+        (revoking, used, 8, set(), {"a1"}),
+        (revoking, used, 9, set(), set()),  # it has expired
+        (revoking, new, 8, set(), set()),  # issued after the start
+    ):
+        assert (operation.awaits(certificate, now), operation.ends(certificate, now)) == (awaits, ends)
+
+
+async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating() as operating:
+        world = operating.renewing.world
+        (first,) = await operating.make(1)
+        second = (await world.certificates.renew(first.id, "a test")).certificate
+        third = (await world.certificates.renew(first.id, "a test")).certificate
+        await trio.sleep(60)
+        preview = await world.operations.preview(OperationKind.REVOKE, OperationParams(serials=(first.serial,)))
+        assert (preview.total, preview.warnings[0][:49]) == (1, "certificates selected by the serial number of an ")
+        for number, (kind, old, more) in enumerate((("revoke", first, {}), ("replace", second, {"revoke": True})), 1):
+            await operating.start(kind, serials=(old.serial,), reason="superseded", **more)
+            await trio.sleep(120)
+            finished, progress = await operating.look(str(number))
+            assert (finished, progress.total, progress.done) == ("done", 1, 1)
+            assert [describe(cert).serial for cert, _ in operating.renewing.ca.revoked][number - 1 :] == [old.serial]
+        (left,) = operating.certificates
+        assert (left.serial, left.renewal_count, serials_of(left)) == (third.serial, 2, [third.serial])
+
+
+async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operation_open(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    away = True
+
+    async def before(step: str) -> None:
+        if step == "revoke" and away:
+            raise IssuerUnavailable("away")
+
+    async with open_operating(before=before) as operating:
+        world = operating.renewing.world
+        (first,) = await operating.make(1)
+        await world.certificates.renew(first.id, "a test")
+        await operating.start("revoke", serials=(first.serial,))
+        await trio.sleep(HOUR)
+        running, progress = await operating.look()
+        assert (running, progress.left, operating.revoked) == ("running", 1, [])
+        (present,) = operating.certificates
+        assert not world.state.renewal(present).error  # its own renewal has nothing to do with it
+        away = False
+        await trio.sleep(DAY)
+        assert ((await operating.look())[0], len(operating.revoked)) == ("done", 1)
+
+
+async def test_it_is_said_which_serial_numbers_an_operation_does_nothing_about(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(run=False) as operating:
+        made, other = await operating.make(2)
+        world, until = operating.renewing.world, milliseconds(NOW + timedelta(days=50))
+        world.state.publish(replace(made, others=f"a1:1:{until},b2:1:{milliseconds(NOW)}"))
+        earlier = r"earlier certificate versions, which this operation skips: a1 \(alice/test/0\.example\)\."
+        with pytest.raises(InvalidRequest, match=f"this selection: serial numbers of {earlier}"):
+            await operating.start("replace", serials=("a1",))
+        named = OperationParams(serials=("a1", "b2", "c3", other.serial))
+        preview = await world.operations.preview(OperationKind.RENEW, named)
+        assert preview.total == 1
+        first, second = preview.warnings
+        assert re.search(earlier, first)
+        assert second == "serial numbers that match no selected certificate: b2, c3"
+        # Who revokes the current one revokes all.
+        everything = OperationParams(serials=("a1", made.serial))
+        assert len((await world.operations.preview(OperationKind.REVOKE, everything)).warnings) == 1
+        # Who revokes an earlier one is not told that the current one is deleted.
+        (only,) = (await world.operations.preview(OperationKind.REVOKE, OperationParams(serials=("a1",)))).warnings
+        assert "the current versions stay" in only
+
+
+async def test_a_serial_number_of_two_cas_needs_the_issuer_that_is_meant(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(run=False) as operating:
+        made, other = await operating.make(2)
+        operations = operating.renewing.world.operations
+        operating.renewing.world.state.publish(replace(other, serial=made.serial, issued_by="private"))
+        for ask in (operations.preview, partial(operations.start, created_by="")):
+            with pytest.raises(InvalidRequest, match=rf"'issuers': .* {made.serial} \(private, test\)"):
+                await ask(OperationKind.REVOKE, OperationParams(serials=(made.serial,)))
+        named = OperationParams(serials=(made.serial,), issuers=("private",))
+        assert (await operations.preview(OperationKind.REVOKE, named)).total == 1
+
+
+async def test_a_record_without_an_expiry_is_made_anew_too(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating() as operating:
+        (made,) = await operating.make(1)
+        operating.renewing.world.state.publish(replace(made, expires="", issued_at=0))
+        await operating.start("renew", all=True)
+        await trio.sleep(10)
+        assert (await operating.look())[0] == "done"
+        assert operating.certificates[0].renewal_count == 1
+
+
+async def test_pause_resume_and_abort_count_at_once_for_what_has_not_begun(autojump_clock: trio.abc.Clock) -> None:
+    async def before(step: str) -> None:
+        await trio.sleep(1 if step == "order" else 0)
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        operations = operating.renewing.world.operations
+        await operating.make(80)  # of which eight are made at once
+        await operating.start(all=True)
+        await trio.sleep(2.5)
+        paused = await operations.change("1", OperationState.PAUSED)
+        await trio.sleep(1)
+        _, progress = await operating.look()
+        assert 8 <= progress.done < 80
+        await trio.sleep(HOUR)
+        assert (await operating.look())[1] == progress
+        assert paused.active_at(int(1e15)) == 2500
+        with pytest.raises(Conflict, match="can't be paused: operation 1 is paused"):
+            await operations.change("1", OperationState.PAUSED)
+        await operations.change("1", OperationState.RUNNING)
+        await trio.sleep(3.5)
+        assert progress.done < (operating.items("1", "done") or 0) <= (await operating.look())[1].done < 80
+        aborted = await operations.change("1", OperationState.ABORTED)
+        await trio.sleep(HOUR)
+        renewed = sum(one.renewal_count for one in operating.certificates)
+        assert aborted.total - aborted.left <= renewed <= aborted.total - aborted.left + 8
+        assert (await operating.look())[1].left == aborted.left
+        with pytest.raises(Conflict, match="can't be resumed: operation 1 is aborted"):
+            await operations.change("1", OperationState.RUNNING)
+        with pytest.raises(OperationNotFound):
+            await operations.change("7", OperationState.PAUSED)
+
+
+async def test_what_storage_has_done_without_an_answer_neither_begins_later_nor_goes_on(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unanswered(*args: Any, **named: Any) -> int:
+        await put(*args, **named)
+        raise StorageUnavailable("no answer")
+
+    async with open_operating() as operating:
+        await operating.make(1)
+        operations, storage = operating.renewing.world.operations, operating.renewing.world.storage
+        put, where = storage.put, keys.OPERATION.at("certificates", "1")
+        monkeypatch.setattr(storage, "put", unanswered)
+        with pytest.raises(StorageUnavailable):
+            await operating.start("revoke", all=True)
+        monkeypatch.setattr(storage, "put", put)
+        await trio.sleep(120)
+        assert ((await storage.get(where)).value or {})["state"] == "aborted"  # so no leader begins it
+        await operating.start(all=True, days=7)
+        monkeypatch.setattr(storage, "put", unanswered)
+        with pytest.raises(StorageUnavailable):
+            await operations.change("2", OperationState.ABORTED)
+        monkeypatch.setattr(storage, "put", put)
+        assert (await operations.change("2", OperationState.ABORTED)).state is operations.get("2").state
+        assert (operations.get("2").state, operating.revoked) == (OperationState.ABORTED, [])
+
+
+async def test_an_operation_does_not_wait_because_an_earlier_one_has_just_renewed_something(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async def before(step: str) -> None:
+        await trio.sleep(1 if step == "revoke" else 0)
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        await operating.make(1)
+        await operating.start(all=True, revoke=True)
+        await trio.sleep(0.5)
+        assert [one.renewal_count for one in operating.certificates] == [1]  # and the old one is being revoked
+        await operating.start(all=True)
+        await trio.sleep(600)
+        assert [one.renewal_count for one in operating.certificates] == [2]
+
+
+async def test_what_was_aborted_does_not_begin_again_once_storage_is_restored(autojump_clock: trio.abc.Clock) -> None:
+    restored = MemoryStorage(FixedClock())
+    async with open_operating(run=False) as operating:
+        await operating.make(1)
+        await operating.start("revoke", all=True)
+        storage, operations = operating.renewing.world.storage, operating.renewing.world.operations
+        where = keys.OPERATION.at("certificates", "1")
+        before, backup = await storage.get(where), await saved(storage)
+        await trio.sleep(HOUR)
+        await operations.change("1", OperationState.ABORTED)
+        await storage.put(where, before.value or {}, expected=before.version + 1)  # Vault's own snapshot
+        await operations.load()  # of the next leader
+        assert (await operating.look())[0] == ((await storage.get(where)).value or {})["state"] == "aborted"
+        await operating.start(all=True)
+        await storage.purge(keys.OPERATION.at("certificates", "2"))  # the snapshot is from before
+        await operations.load()
+        await storage.purge(keys.OPERATION.at("certificates", "2"))
+        await operations.change("2", OperationState.ABORTED)
+    await restore(backup, restored)
+    async with open_operating(storage=restored) as operating:
+        await trio.sleep(HOUR)
+        assert (await operating.look())[0] == "paused"
+        assert operating.revoked == []
+
+
+async def test_the_next_leader_goes_on_and_replaces_none_a_second_time_though_its_clock_is_behind(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    storage, shared = MemoryStorage(FixedClock()), SingleNode()
+
+    async def before(step: str) -> None:
+        await trio.sleep(1 if step == "order" else 0)
+
+    ca = MemoryCa(before)
+    async with open_operating(storage=storage, ca=ca, cluster=shared) as operating:
+        await operating.make(40)
+        await operating.start(all=True, revoke=True)
+        await trio.sleep(2.5)
+        assert 0 < (await operating.look())[1].left < 40
+    # A map that has seen nothing of it, as after a stop of all nodes; the clock begins at NOW again.
+    async with open_operating(storage=storage, ca=ca) as operating:
+        await trio.sleep(HOUR)
+        assert (await operating.look())[0] == "done"
+        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert len(ca.placed) == 80
+        assert operating.revoked == [4] * 40
+
+
+async def test_what_is_being_renewed_when_it_begins_is_revoked_too(autojump_clock: trio.abc.Clock) -> None:
+    go = trio.Event()
+
+    async def before(step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if step == "validate" and len(operating.certificates) == 2:
+            await go.wait()
+
+    async with open_operating(ca=MemoryCa(before)) as operating, trio.open_nursery() as nursery:
+        (_, second) = await operating.make(2)
+        nursery.start_soon(operating.renewing.world.certificates.renew, second.id, "a test")
+        await trio.sleep(1)
+        await operating.start(all=True, revoke=True, reason="keyCompromise")
+        await trio.sleep(1)
+        go.set()
+        await trio.sleep(10)
+        assert operating.revoked == [1, 1]
+        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert (await operating.look())[0] == "done"
+
+
+async def test_what_is_being_renewed_when_a_revocation_begins_is_revoked_before_and_after(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    go = trio.Event()
+
+    async def before(step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if step == "validate" and operating.certificates:
+            await go.wait()
+
+    async with open_operating(ca=MemoryCa(before)) as operating, trio.open_nursery() as nursery:
+        (one,) = await operating.make(1)
+        nursery.start_soon(operating.renewing.world.certificates.renew, one.id, "a test")
+        await trio.sleep(1)
+        with capture_logs() as logs:
+            await operating.start("revoke", all=True, reason="keyCompromise")
+            await trio.sleep(1)
+            go.set()
+            await trio.sleep(2 * HOUR)
+        assert operating.revoked == [1, 1]
+        (noted,) = (it for it in logs if it["event"] == "audit")
+        assert (noted["action"], noted["object"], noted["owner"]) == ("certificate.revoke", one.id.key, one.owner)
+        assert "bulk operation 1 started by a test" in noted["detail"]
+        assert operating.certificates == []
+        assert (await operating.look())[0] == "done"
+
+
+async def test_what_is_about_to_be_revoked_is_no_longer_shown_as_simply_valid(autojump_clock: trio.abc.Clock) -> None:
+    """A host must not go back to it."""
+    go = trio.Event()
+
+    async def before(step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if step == "revoke":
+            await go.wait()
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        (one,) = await operating.make(1)
+        await operating.start(all=True, revoke=True)
+        await trio.sleep(10)
+        versions = await operating.renewing.world.certificates.versions(one.id)
+        assert [bool(version.unrevoked) for version in versions] == [False, True]
+        go.set()
+
+
+async def test_what_somebody_requests_during_a_revocation_stays_and_only_the_old_one_is_revoked(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating(run=False) as operating:
+        (one,) = await operating.make(1)
+        await operating.start("revoke", all=True, reason="keyCompromise")
+        assert (await operating.look())[1].left == 1
+        await operating.renewing.world.certificates.renew(one.id, "a test")
+        assert operating.revoked == [1]
+        assert (await operating.look())[1].left == 0
+
+
+async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_replacement(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    storage, away = MemoryStorage(FixedClock()), False
+
+    async def before(step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if away and step == "finalize":
+            raise IssuerUnavailable("away")
+
+    ca, host = MemoryCa(before), CertificateId("alice", "test", "host.example")
+    async with open_operating(storage=storage, ca=ca, run=False) as operating:
+        await operating.make(1)
+        certificates = operating.renewing.world.certificates
+        await certificates.request(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
+        await trio.sleep(60)
+        away = True
+        with pytest.raises(IssuerUnavailable):
+            await certificates.renew(host, "a test")
+        away = False
+        await operating.start(all=True, revoke=True, reason="keyCompromise")
+    async with open_operating(storage=storage, ca=ca) as operating:
+        await trio.sleep(2 * HOUR)
+        state, progress = await operating.look()
+        assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
+        certificates = operating.renewing.world.certificates
+        await certificates.update(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
+        await trio.sleep(10)
+        assert operating.revoked == [1, 1, 1]  # the other one, the host's, and that of the order
+        assert (await operating.look())[0] == "done"
+
+
+async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_another(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating() as operating:
+        world, csr = operating.renewing.world, csr_for("host.example")
+        operating.renewing.ca.lifetime = timedelta(hours=12)
+        await world.certificates.request(ALICE, wish(domain="host.example", csr=csr))
+        await operating.make(2)
+        params: dict[str, Any] = {"all": True, "revoke": True, "reason": "1"}
+        preview = await world.operations.preview(OperationKind.REPLACE, OperationParams(**params))
+        assert (preview.total, preview.host_keys) == (3, 1)
+        assert preview.warnings[0].startswith("certificates whose host must generate a new key: 1. Until then")
+        await operating.start(**params)
+        await trio.sleep(11 * HOUR)  # also beyond its time
+        state, progress = await operating.look()
+        assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
+        assert operating.items("1", "host") == 1
+        host = CertificateId("alice", "test", "host.example")
+        (present,) = [one for one in operating.certificates if one.csr]
+        view = operating.renewing.plans.describe(present)
+        assert (view["code"], view["new_key_wanted"]) == ("held", True)
+        with pytest.raises(InvalidRequest, match="bulk operation 1 is replacing") as wrong:
+            await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="host.example"))
+        assert wrong.value.where == "csr"
+        with pytest.raises(InvalidRequest, match="create a new key"):
+            await world.certificates.update(ALICE, wish(domain="host.example", csr=csr, days=10))
+        await world.certificates.update(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
+        await trio.sleep(10)
+        assert operating.revoked == [1, 1, 1]
+        assert (await operating.look())[0] == "done"
+        view = operating.renewing.plans.describe(world.state.certificates.get(host.key))  # type: ignore[arg-type]
+        assert "new_key_wanted" not in view
+
+
+@pytest.mark.parametrize("params", [{"revoke": True, "reason": "1", "same_key": True}, {"revoke": True}, {}])
+async def test_a_key_of_a_host_is_used_again_where_it_has_not_leaked_or_that_is_wanted(
+    autojump_clock: trio.abc.Clock, params: dict[str, Any]
+) -> None:
+    async with open_operating() as operating:
+        csr = csr_for("host.example")
+        await operating.renewing.world.certificates.request(ALICE, wish(domain="host.example", csr=csr))
+        await trio.sleep(1)
+        await operating.start(names=("host.*",), **params)
+        await trio.sleep(10)
+        (present,) = operating.certificates
+        assert (present.renewal_count, present.csr) == (1, csr)
+
+
+async def test_what_fails_is_shown_with_its_cause_and_tried_again_and_an_abort_keeps_that(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async def before(step: str) -> None:
+        began = operating.renewing.world.state.operations.get("1") is not None
+        if step == "order" and began and operating.renewing.ca.requests[-1].identifiers[0].value == "1.example":
+            raise IssuanceFailed("refused: caa", Problem(type="urn:ietf:params:acme:error:caa", detail="no"))
+        await trio.lowlevel.checkpoint()
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        await operating.make(3)
+        await operating.start(all=True)
+        await trio.sleep(2 * HOUR)
+        state, progress = await operating.look()
+        assert (state, progress.done, progress.failed) == ("running", 2, 1)
+        ends_at = progress.ends_at(operating.renewing.world.operations.get("1"), NOW + timedelta(hours=2))
+        assert ends_at is None  # somebody has to do something first
+        (failure,) = progress.failures
+        assert (failure.key, failure.cause, failure.error) == ("alice/test/1.example", "caa", "refused: caa")
+        assert operating.renewing.world.state.renewal(operating.certificates[1]).failures == 3  # 1 min, 10 min, 100 min
+        await operating.renewing.world.operations.change("1", OperationState.ABORTED)
+        operating.renewing.world.state.publish_renewal(
+            failure.key, operating.renewing.world.state.renewal(operating.certificates[0])
+        )
+        state, kept = await operating.look()
+        assert (state, kept.done, kept.failures) == ("aborted", 2, (failure,))
+
+
+@pytest.mark.parametrize(
+    ("kind", "params"),
+    [
+        ("replace", {"all": True, "revoke": True, "reason": "keyCompromise"}),
+        ("revoke", {"all": True, "reason": "keyCompromise"}),
+        ("replace", {"ari": True}),
+    ],
+)
+async def test_an_operation_does_not_wait_for_what_failed_before_it(
+    autojump_clock: trio.abc.Clock, kind: str, params: dict[str, Any]
+) -> None:
+    async with open_operating(ari=True) as operating:
+        (made,) = await operating.make(1)
+        state = operating.renewing.world.state
+        known = replace(state.renewal(made), failures=4, error="refused", retry_at=NOW + timedelta(hours=26))
+        state.publish_renewal(made.id.key, known)
+        operating.renewing.ca.windows[made.serial] = RenewalInfo(
+            start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=DAY
+        )
+        await operating.start(kind, **params)
+        await trio.sleep(2 * 60)
+        assert (await operating.look())[0] == "done"
+        assert [one.renewal_count for one in operating.certificates] == [1] * (kind == "replace")
+
+
+async def test_windows_are_asked_for_at_once_and_a_new_certificate_is_replaced_again_if_its_ca_wants_that(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating(ari=True, common=FROZEN) as operating:
+        ca = operating.renewing.ca
+        quiet = RenewalInfo(start=NOW + timedelta(days=60), end=NOW + timedelta(days=62), ask_again=DAY)
+        made = await operating.make(30)
+        for one in made:
+            ca.windows[one.serial] = quiet
+        for one in made:
+            await operating.renewing.world.certificates.renew(one.id, "so that it has just been renewed")
+        for one in operating.certificates:
+            ca.windows[one.serial] = quiet
+        await trio.sleep(2 * HOUR)
+        moved = {one.domain for one in operating.certificates[:10]}
+        for one in operating.certificates[:10]:
+            ca.windows[one.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
+        preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, OperationParams(ari=True))
+        assert preview.total == 0  # as far as is known
+        assert "refreshed when the operation starts" in preview.warnings[-1]
+        await operating.start(ari=True, revoke=True)
+        await trio.sleep(60)
+        assert {one.domain for one in operating.certificates if one.renewal_count == 2} == moved
+        state, progress = await operating.look()
+        assert (state, progress.total, progress.done) == ("done", 10, 10)
+        assert operating.revoked == [4] * 20  # with those that they had replaced
+
+
+async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(autojump_clock: trio.abc.Clock) -> None:
+    away = False
+
+    async def before(step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if away and step == "renewal info":
+            raise IssuerUnavailable("away")
+
+    async with open_operating(ari=True, ca=MemoryCa(before)) as operating:
+        (one,) = await operating.make(1)
+        away = True
+        await operating.start(ari=True)
+        await trio.sleep(HOUR)
+        state, progress = await operating.look()
+        assert (state, progress.total, progress.unasked) == ("running", 0, 1)
+        operating.renewing.ca.windows[one.serial] = RenewalInfo(
+            start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=DAY
+        )
+        away = False
+        await trio.sleep(2 * HOUR)
+        assert operating.certificates[0].renewal_count == 1
+        assert (await operating.look())[0] == "done"
+
+
+async def test_certificates_are_revoked_and_deleted_and_none_of_them_renewed_before(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    away, taken = True, 0
+
+    async def before(step: str) -> None:
+        nonlocal taken
+        await trio.lowlevel.checkpoint()
+        if away and step == "revoke":
+            if taken == 3:
+                raise IssuerUnavailable("the CA is away")
+            taken += 1
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        operating.renewing.ca.lifetime = timedelta(hours=12)
+        await operating.make(12)
+        await operating.start("revoke", names=("[0-9].example.", "https://10.*/"), reason="cessationOfOperation")
+        await trio.sleep(30)
+        state, progress = await operating.look()
+        assert (state, progress.done, progress.failed) == ("running", 3, 8)
+        assert progress.failures[0].error == "not revoked: the CA is away"
+        *selected, _other = sorted(operating.certificates, key=lambda one: one.domain == "11.example")
+        for one in selected:
+            assert operating.renewing.plans.describe(one)["reason"] == "bulk operation 1 will revoke this certificate"
+        await operating.renewing.world.operations.change("1", OperationState.PAUSED)
+        away = False
+        await trio.sleep(9 * HOUR)
+        assert (await operating.look())[1].done == 3
+        await operating.renewing.world.operations.change("1", OperationState.RUNNING)
+        await trio.sleep(2 * HOUR)
+        assert [one.domain for one in operating.certificates] == ["11.example"]
+        assert operating.revoked == [5] * 11
+        assert (await operating.look())[0] == "done"
+        assert operating.certificates[0].renewal_count == 1  # it was nobody's business
+
+
+async def test_an_old_certificate_that_could_not_be_revoked_is_tried_again_before_it_is_done(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    away = True
+
+    async def before(step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if away and step == "revoke":
+            raise IssuerUnavailable("away")
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        await operating.make(3)
+        await operating.start(all=True, revoke=True)
+        await trio.sleep(HOUR)
+        state, progress = await operating.look()
+        assert (state, progress.left) == ("running", 0)
+        assert operating.items("1", "unrevoked") == 3
+        away = False
+        await trio.sleep(11 * 60)
+        assert operating.revoked == [4] * 3
+        assert (await operating.look())[0] == "done"
+        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert await operating.renewing.world.issuing.open_orders.order_records.read_all() == []
+
+
+async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(run=False) as operating:
+        world = operating.renewing.world
+        await operating.make(20)
+        settings = world.base.context.settings
+        params = OperationParams(all=True)
+        preview = await world.operations.preview(OperationKind.RENEW, params)
+        (at_ca,) = preview.issuers.values()
+        assert (preview.total, dict(preview.owners), preview.host_keys) == (20, {"alice": 20}, 0)
+        assert (at_ca.certificates, at_ca.seconds, at_ca.limit) == (
+            20,
+            12.5,
+            "",
+        )  # 10 s each, more and more at once
+        set_limit = attrs.evolve(settings.issuers["test"], max_orders=8)
+        settings.go_by(attrs.evolve(settings.config, issuers={"test": set_limit}))
+        assert (await world.operations.preview(OperationKind.RENEW, params)).seconds == 25.0  # 20 / 8 x 10 s
+        settings.go_by(attrs.evolve(settings.config, issuers={"test": attrs.evolve(set_limit, max_orders=0)}))
+        with_limits(settings, "letsencrypt-staging")
+        limits = attrs.evolve(settings.issuers["test"].limits, new_orders=None)
+        config = attrs.evolve(settings.issuers["test"], limits=limits)
+        settings.go_by(attrs.evolve(settings.config, issuers={"test": config}))
+        assert (await world.operations.preview(OperationKind.RENEW, params)).seconds == 12.5
+        settings.go_by(attrs.evolve(settings.config, issuers={}))
+        preview = await world.operations.preview(OperationKind.RENEW, params)
+        assert preview.warnings == ("certificates that can't be processed until issuer 'test' is configured: 20",)
+        assert world.ca.requests[20:] == []
+        assert list(world.operations.list()) == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "params", "where"),
+    [
+        ("replace", {}, "all"),
+        ("replace", {"all": True, "owners": ("alice",)}, "all"),
+        ("renew", {"all": True, "revoke": True}, "revoke"),
+        ("revoke", {"all": True, "same_key": True}, "same_key"),
+        ("replace", {"all": True, "reason": "keyCompromise"}, "reason"),
+        ("revoke", {"all": True, "reason": "because"}, "reason"),
+        ("renew", {"issued_before": "yesterday"}, "issued_before"),
+        ("renew", {"issued_before": "2026-11-24T12:00:00"}, "issued_before"),
+    ],
+)
+async def test_what_makes_no_sense_is_refused_by_the_name_of_its_field(
+    kind: str, params: dict[str, Any], where: str, autojump_clock: trio.abc.Clock
+) -> None:
+    async with open_operating(run=False) as operating:
+        await operating.make(1)
+        with pytest.raises(InvalidRequest) as wrong:
+            await operating.start(kind, **params)
+        assert wrong.value.where == where
+
+
+async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(run=False) as operating:
+        operations, storage = operating.renewing.world.operations, operating.renewing.world.storage
+        await operating.make(1)
+        for _ in range(55):
+            operation = await operating.start(all=True)
+            await operations.change(operation.id, OperationState.ABORTED)
+        for _ in range(20):
+            await operating.start(all=True)
+        kept = [one.id for one in operations.list()]
+        assert kept == [str(number) for number in range(75, 5, -1)]
+        assert len(await storage.list("certificates/.acme-manager/operations")) == 70
+        with pytest.raises(Conflict, match="20 bulk operations are already in progress"):
+            await operating.start(all=True)
+        storage.down = StorageUnavailable("away")
+        with pytest.raises(StorageUnavailable):
+            await operations.change("60", OperationState.PAUSED)
+        assert operations.get("60").state is OperationState.RUNNING
+
+
+async def test_progress_is_counted_anew_only_for_certificates_that_have_changed(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_operating(run=False) as operating:
+        made = await operating.make(20)
+        await operating.start(all=True)
+        assert (await operating.look())[1].left == 20
+        looked_at: list[str] = []
+        covers = Operation.covers
+
+        def counted(operation: Operation, certificate: Certificate, state: RenewalState) -> bool:
+            looked_at.append(certificate.domain)
+            return covers(operation, certificate, state)
+
+        monkeypatch.setattr(Operation, "covers", counted)
+        state = operating.renewing.world.state
+        state.publish_renewal(
+            made[3].id.key, RenewalState(leaf=made[3].fingerprint, error="no", cause="dns", failures=1)
+        )
+        state.withdraw(made[5].id.key)
+        state.publish(replace(made[7], issued_at=made[7].issued_at + 10**6))
+        _, progress = await operating.look()
+        assert (progress.left, progress.failed, [one.key for one in progress.failures]) == (18, 1, [made[3].id.key])
+        assert set(looked_at) == {made[at].domain for at in (3, 5, 7)}
+
+
+async def test_what_somebody_removes_before_its_turn_counts_as_removed_not_as_done(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    away = False
+
+    async def before(_step: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if away:
+            raise IssuerUnavailable("away")
+
+    async with open_operating(ca=MemoryCa(before)) as operating:
+        world, _ = operating.renewing.world, await operating.make(5)
+        for kind, total in (("renew", 5), ("revoke", 3)):
+            away = True
+            id = (await operating.start(kind, all=True)).id
+            await trio.sleep(10)
+            by_hand, by_owner = (one.id for one in operating.certificates[:2])
+            await world.storage.purge(f"certificates/{by_hand.key}")
+            await world.reconciler.run_once()
+            await world.removal.delete(by_owner, revoke=False)
+            state, found = await operating.look(id)
+            assert (state, found.done, found.left, found.removed) == ("running", 0, total - 2, 2)
+            away = False
+            await trio.sleep(HOUR)
+            state, found = await operating.look(id)
+            assert (state, found.done, found.left, found.removed) == ("done", total - 2, 0, 2)
+            assert found.in_words == f"{total - 2} of {total} done, 2 deleted in the meantime"

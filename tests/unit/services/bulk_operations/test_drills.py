@@ -1,0 +1,130 @@
+"""Drills: how long it takes until visitors get new certificates, and who is not reached."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import attrs
+import pytest
+import trio
+
+from acme_manager.config.model import Common
+from acme_manager.domain.bulk_operation import OperationKind, OperationState
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.rate_limits import PRESETS, Exempt, Limit
+from acme_manager.domain.request import OperationParams
+from acme_manager.domain.times import rfc3339
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.bulk_operations.drills import sample
+from tests.unit.services.operating import Operating, open_operating
+from tests.unit.services.renewing import DAY, HOUR
+
+HOSTS = 10
+
+
+def test_a_share_is_spread_over_hosts_and_then_over_owners() -> None:
+    places = {f"o{number % 4}/ca/{number}": [f"h{number % 50}"] for number in range(1000)}
+    drawn = sample(places, 5, "1")
+    assert len(drawn) == len({places[one][0] for one in drawn}) == 50
+    assert len({one.partition("/")[0] for one in drawn}) == 4
+    assert sample(places, 5, "2") != drawn == sample(dict(reversed(places.items())), 5, "1")
+    alone = {f"o{number % 100}/ca/{number}": () for number in range(1000)}
+    assert set(Counter(one.partition("/")[0] for one in sample(alone, 10, "1")).values()) == {1}
+
+
+def tell(operating: Operating, one: Certificate, host: str) -> None:
+    """What an agent reports that has just looked."""
+    at = rfc3339(operating.renewing.world.base.clock.now())
+    seen = Installed(issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=Served(ok=True, at=at))
+    operating.renewing.world.services.reports.take("alice", Report(host=host, certificates=(seen,)))
+
+
+@asynccontextmanager
+async def hosts(**options: object) -> AsyncIterator[Operating]:
+    """Each has a certificate, and follows it within a minute. The last one is switched off after its first report."""
+    async with open_operating(**options) as operating, trio.open_nursery() as nursery:
+        world = operating.renewing.world
+        with world.services.reports.following():
+            made = await operating.make(HOSTS)
+            for one in made:
+                tell(operating, one, f"web-{one.domain[0]}")
+
+            async def follow(domain: str) -> None:
+                for _ in range(9):
+                    await trio.sleep(10 * (int(domain[0]) + 1))
+                    present = next(one for one in operating.certificates if one.domain == domain)
+                    tell(operating, present, f"web-{domain[0]}")
+
+            for one in made[:-1]:
+                nursery.start_soon(follow, one.domain)
+            yield operating
+            nursery.cancel_scope.cancel()
+
+
+async def test_the_result_has_the_first_the_median_and_the_last_time_and_the_host_that_is_off_with_its_owner(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with hosts() as operating:
+        drill = await operating.start(all=True, share=100)
+        await trio.sleep(1000)
+        operations = operating.renewing.world.operations
+        assert (drill.total, (await operating.look())[0], operations.drills.outcome(drill).reached) == (
+            10,
+            "running",
+            9,
+        )
+        await trio.sleep(DAY)
+        over = operations.get(drill.id)
+        assert over.state is OperationState.DONE
+        outcome = over.outcome
+        assert outcome is not None
+        assert 0 < outcome.first < outcome.median < outcome.last < 120
+        ((key, why),) = ((one.key, one.error) for one in over.failures)
+        assert (key, why.partition(" since")[0]) == ("alice/test/9.example", "owner alice: web-9 has not reported")
+        second = await operating.start(all=True, share=5)
+        assert second.total == 1
+        assert operations.get(drill.id) == over  # to compare with
+
+
+async def test_it_can_be_stopped_and_keeps_to_the_times_for_renewals_unless_told_otherwise(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with hosts(common=Common(renewal_freezes=("nov-dec",))) as operating:
+        calm = await operating.start(all=True, share=50)
+        await trio.sleep(1000)
+        assert not any(one.renewal_count for one in operating.certificates)
+        operations = operating.renewing.world.operations
+        stopped = await operations.change(calm.id, OperationState.ABORTED)
+        assert stopped.outcome is not None
+        assert (stopped.outcome.reached, len(stopped.failures)) == (0, 5)
+        assert {one.cause for one in stopped.failures} == {"not_replaced"}
+        await operating.start(all=True, share=50, any_time=True)
+        await trio.sleep(1000)
+        assert sum(one.renewal_count for one in operating.certificates) == 5
+
+
+async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(limits="letsencrypt") as operating:
+        await operating.make(30)
+        settings = operating.renewing.world.base.context.settings
+        limits = attrs.evolve(PRESETS["letsencrypt"], new_orders=Limit(5, HOUR), renewals_exempt=Exempt.NONE)
+        issuers = {"test": attrs.evolve(settings.issuers["test"], limits=limits)}
+        settings.go_by(attrs.evolve(settings.config, issuers=issuers))
+        began = len(operating.renewing.ca.placed)
+        await operating.start(all=True, share=100)
+        for hour in range(3):
+            await trio.sleep(HOUR)
+            assert len(operating.renewing.ca.placed) - began <= 5 + 5 * (hour + 1)
+        assert len(operating.renewing.ca.placed) - began > 10
+
+
+async def test_a_drill_with_nothing_to_replace_replaces_nothing(autojump_clock: trio.abc.Clock) -> None:
+    async with hosts() as operating:
+        params = OperationParams(owners=("nobody",), share=5)
+        preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, params)
+        assert preview.total == 0
+        with pytest.raises(InvalidRequest, match="only allowed for operations that replace"):
+            await operating.renewing.world.operations.selected(OperationParams(all=True, share=5))

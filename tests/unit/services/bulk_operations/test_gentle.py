@@ -1,0 +1,138 @@
+"""Replacing certificates over days, and with another type of key."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from acme_manager.config.model import Common
+from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import OperationKind, OperationState, key_type_of
+from acme_manager.domain.certificate import quoted
+from acme_manager.domain.request import OperationParams, RenewParams
+from acme_manager.errors import Conflict, InvalidRequest
+from acme_manager.services.activity.host_reports import HOSTS
+from tests.fakes.single_node import SingleNode
+from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.operating import Operating, open_operating
+from tests.unit.services.renewing import DAY
+from tests.unit.services.world import ALICE, wish
+
+OLD = "ec384"
+GENTLY = {"key_types": (OLD,), "new_key_type": "EC256", "days": 1}
+PART = DAY / 10
+
+
+def left(operating: Operating) -> int:
+    return sum(key_type_of(one) == OLD for one in operating.certificates)
+
+
+async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_is_ordered_meanwhile(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating() as operating:
+        first, *_ = await operating.make(50, key_type=OLD)
+        world = operating.renewing.world
+        host = replace(first, name="host", quoted_csr=quoted(csr_for("0.example")))
+        world.state.publish(host)
+        world.state.publish(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
+        preview = await world.operations.preview(OperationKind.REPLACE, OperationParams(**GENTLY))
+        assert (preview.total, preview.per_day, preview.seconds) == (50, 50, DAY)
+        unable = {one.key: one.error.partition(" generates")[0] for one in preview.unable}
+        assert unable == {"alice/client": "Caddy/2", "alice/host": "the host"}
+        same = OperationParams(names=("0.example",), new_key_type=OLD)
+        assert (await world.operations.preview(OperationKind.REPLACE, same)).unable == ()
+        renewal = await world.operations.preview(OperationKind.RENEW, OperationParams(names=("0.example",)))
+        assert renewal.warnings == (
+            "certificates that keep the key of their host: 1",
+            "certificates that their ACME clients will renew in an upcoming run: 1",
+        )
+
+        await operating.start(**GENTLY)
+        await trio.sleep(10)
+        assert left(operating) > 47
+        there = [left(operating)]
+        for part in range(10):
+            await trio.sleep(PART)
+            there.append(left(operating))
+            if part == 3:  # a change and a renewal of what is left bring the new type, too
+                await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example", key_type=OLD))
+                await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="1.example"))
+                changed = [one for one in operating.certificates if one.domain in {"0.example", "1.example"}]
+                assert {key_type_of(one) for one in changed if not one.name} == {"ec256"}
+        assert max(before - after for before, after in pairwise(there)) < 15
+        await trio.sleep(PART)
+        assert (await operating.look())[0] == "done"
+        assert [one.name for one in operating.certificates if key_type_of(one) == OLD] == ["client", "host"]
+
+
+async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings_no_rush(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating() as operating:
+        await operating.make(30, key_type=OLD)
+        running = await operating.start(**GENTLY)
+        await trio.sleep(5 * PART)
+        there = left(operating)
+        assert 7 < there < 23
+        operations = operating.renewing.world.operations
+        operating.renewing.world.state.operations.withdraw(running.id)
+        await operations.load()  # what a new leader does: it has nothing but storage
+        assert operations.get(running.id) == running
+        await operations.change(running.id, OperationState.PAUSED)
+        await operating.renewing.world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="0.example"))
+        await trio.sleep(4 * PART)
+        assert left(operating) in {there, there + 1}  # nothing but that renewal, as it was before
+        await operations.change(running.id, OperationState.RUNNING)
+        await trio.sleep(60)
+        assert left(operating) > there - 5
+        await trio.sleep(PART + 60)
+        assert (left(operating), (await operating.look())[0]) == (0, "done")
+
+
+async def test_it_keeps_to_the_times_for_renewals_unless_told_otherwise(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(common=Common(renewal_freezes=("nov-dec",))) as operating:
+        await operating.make(5, key_type=OLD)
+        preview = await operating.renewing.world.operations.preview(OperationKind.REPLACE, OperationParams(**GENTLY))
+        assert any("unless you set 'any_time'" in one for one in preview.warnings)
+        calm = await operating.start(**GENTLY)
+        await trio.sleep(11 * PART)
+        assert left(operating) == 5
+        await operating.renewing.world.operations.change(calm.id, OperationState.ABORTED)
+        await operating.start(**GENTLY, any_time=True)
+        await trio.sleep(11 * PART)
+        assert left(operating) == 0
+
+
+async def test_it_waits_until_every_node_can_do_it_and_refuses_what_makes_no_sense(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    class Older(SingleNode):
+        def format(self) -> int:
+            return formats.CALM_OPERATIONS - 1
+
+    async with open_operating(cluster=Older()) as operating:
+        await operating.make(1)
+        for params in ({"new_key_type": "ec384"}, {"days": 2}):
+            with pytest.raises(Conflict, match="until every node runs this version"):
+                await operating.start(all=True, **params)
+        for kind, wrong in (("renew", {"days": 2}), ("replace", {"days": 91}), ("replace", {"new_key_type": "dsa"})):
+            with pytest.raises(InvalidRequest, match=next(iter(wrong)).removeprefix("new_")):
+                await operating.start(kind, all=True, **wrong)
+
+
+async def test_no_operation_is_over_before_anybody_knows_which_hosts_are_behind(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating(hosts_known=False) as operating:
+        await operating.make(1)
+        await operating.start(all=True)
+        await trio.sleep(600)
+        assert (await operating.look())[0] == OperationState.RUNNING
+        with operating.renewing.world.base.duties.runs.noted(HOSTS, 60, leader_only=True):
+            pass
+        await trio.sleep(600)
+        assert (await operating.look())[0] == OperationState.DONE

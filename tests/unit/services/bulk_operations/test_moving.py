@@ -1,0 +1,186 @@
+"""Leaving a CA: its certificates come from another one, and stay where agents look for them."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import attrs
+import pytest
+import trio
+from msgspec.structs import replace
+
+from acme_manager.config.model import Common, IssuerConfig
+from acme_manager.domain import formats
+from acme_manager.domain.bulk_operation import OperationKind, OperationState
+from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.request import OperationParams, RenewParams
+from acme_manager.errors import Conflict, InvalidRequest, IssuanceFailed, Problem
+from acme_manager.services.bulk_operations.preview import against_moving
+from acme_manager.services.certificates.checks import check_certificate_params
+from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
+from acme_manager.services.issuers.solvers import HttpChallenges
+from tests.fakes.dns import MemoryLookup
+from tests.fakes.single_node import SingleNode
+from tests.unit.services.operating import open_operating
+from tests.unit.services.orders.test_fallback import failing, second_ca
+from tests.unit.services.renewing import DAY
+from tests.unit.services.world import ALICE, wish
+
+FIRST = CertificateId("alice", "test", "0.example")
+
+
+async def test_certificates_move_once_stay_there_and_keep_their_addresses(autojump_clock: trio.abc.Clock) -> None:
+    second = second_ca()
+    async with open_operating(fallback={"second": second}) as operating:
+        before = await operating.make(5)
+        world, first = operating.renewing.world, operating.renewing.ca
+        preview = await world.operations.preview(OperationKind.MOVE, OperationParams(issuers=("test",), to="second"))
+        assert {name: one.certificates for name, one in preview.issuers.items()} == {"second": 5}
+        second.now = first.now
+        await operating.start("move", issuers=["test"], to="second")
+        await trio.sleep(10)
+        state, progress = await operating.look()
+        assert (state, progress.total, progress.left) == ("done", 5, 0)
+        found = operating.certificates
+        assert [one.id for one in found] == [one.id for one in before]
+        assert {(one.issuer, one.issued_by, one.moved_to) for one in found} == {("test", "second", "second")}
+        assert (len(first.placed), len(second.placed)) == (5, 5)
+        with pytest.raises(InvalidRequest, match="nothing to do"):  # what has left a CA goes on when that ends
+            await operating.start("revoke", issuers=["test"])
+        assert (
+            len((await world.operations.survey(OperationKind.REVOKE, OperationParams(issuers=("second",)))).left) == 5
+        )
+
+        await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example"))
+        await world.certificates.renew_for(ALICE, RenewParams(issuer="test", domain="1.example"))
+        assert (len(first.placed), len(second.placed)) == (5, 7)
+        await trio.sleep(10)
+        await operating.start("renew", all=True)
+        await trio.sleep(10)
+        assert (len(first.placed), len(second.placed)) == (5, 12)
+
+        await operating.start("move", all=True, to="test")
+        await trio.sleep(10)
+        assert {(one.issued_by, one.moved_to) for one in operating.certificates} == {("", "")}
+        assert len(first.placed) == 10
+
+
+async def test_what_has_left_a_ca_can_get_another_owner_once_that_is_removed(autojump_clock: trio.abc.Clock) -> None:
+    async with open_operating(fallback={"second": second_ca()}) as operating:
+        await operating.make(1)
+        await operating.start("move", all=True, to="second")
+        await trio.sleep(10)
+        services, world = operating.renewing.world.services, operating.renewing.world
+        second = ConfiguredIssuer(services.settings.issuers["second"], services.issuers.get("second"))
+        services.issuers.replace({"second": second})
+        world.state.tokens.put("web", attrs.evolve(ALICE, id="web", username="web"))
+        done = await services.quick_changes.transfer(OperationParams(issuers=("second",), to="web"), lambda *_: None)
+        assert (done.changed, done.errors) == (1, {})
+
+
+async def test_no_failure_leads_back_to_the_ca_that_was_left(autojump_clock: trio.abc.Clock) -> None:
+    error = IssuanceFailed("sorry", Problem("urn:ietf:params:acme:error:serverInternal"))
+    second = second_ca(failing(error))
+    async with open_operating(fallback={"second": second}) as operating:
+        await operating.make(1)
+        await operating.start("move", all=True, to="second")
+        await trio.sleep(10)
+        _, progress = await operating.look()
+        assert (progress.left, progress.failed, len(operating.renewing.ca.placed)) == (1, 1, 1)
+        await trio.sleep(DAY)
+        assert operating.certificates[0].issued_by == "second"
+        assert len(operating.renewing.ca.placed) == 1
+
+
+async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_move_to_is_not_configured(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with open_operating(fallback={"second": second_ca(failing(IssuanceFailed("not yet")))}) as operating:
+        await operating.make(1)
+        world, settings = operating.renewing.world, operating.renewing.world.base.context.settings
+        before = settings.config
+        await operating.start("move", all=True, to="second")
+        await trio.sleep(10)
+        alone = attrs.evolve(before.issuers["test"], fallback=())
+        settings.go_by(attrs.evolve(before, issuers={"test": alone}))
+        await trio.sleep(120)
+        assert (await operating.look())[0] == "paused"
+        await world.certificates.renew(FIRST, "it is due")
+        assert len(operating.renewing.ca.placed) == 2
+
+        settings.go_by(before)
+        await world.operations.change("1", OperationState.RUNNING)
+        await trio.sleep(10)
+        assert (await operating.look())[0] == "done"
+        assert operating.certificates[0].issued_by == "second"
+
+
+async def test_what_can_not_be_meant_or_is_too_early_is_refused(autojump_clock: trio.abc.Clock) -> None:
+    class Older(SingleNode):
+        def format(self) -> int:
+            return formats.MOVES - 1
+
+    async with open_operating(fallback={"second": second_ca()}, cluster=Older()) as operating:
+        await operating.make(1)
+        for params, words in (({}, "none was given"), ({"to": "secnd"}, "did you mean 'second'")):
+            with pytest.raises(InvalidRequest, match=words):
+                await operating.start("move", all=True, **params)
+        with pytest.raises(InvalidRequest, match="only allowed for operations that move"):
+            await operating.start("renew", all=True, to="second")
+        with pytest.raises(Conflict, match="until every node runs this version"):
+            await operating.start("move", all=True, to="second")
+
+
+async def test_a_preview_names_the_caa_records_that_are_in_the_way(autojump_clock: trio.abc.Clock) -> None:
+    lookup = MemoryLookup({"1.example CAA": ['0 issue "first.test"'], "2.example CAA": ['0 issue "second.test"']})
+    lookup.failing.add("3.example")
+    second = second_ca()
+    async with open_operating(fallback={"second": second}, lookup=lookup) as operating:
+        await operating.make(4)
+        operations, params = operating.renewing.world.operations, OperationParams(all=True, to="second")
+        refused, unknown, *_ = (await operations.preview(OperationKind.MOVE, params)).warnings
+        assert refused == (
+            "CAA records don't let 'second' issue for 1.example, so no order is placed for these names: "
+            'CAA 0 issue "first.test" at 1.example is for a different CA; '
+            'add the record: 1.example. CAA 0 issue "second.test"'
+        )
+        assert unknown.startswith("CAA records may not let 'second' issue for 3.example: ")
+        await operating.start("move", all=True, to="second")
+        await trio.sleep(10)
+        assert [one.issued_by for one in operating.certificates] == ["second", "", "second", "second"]
+
+
+async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_not(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    def issuer(name: str, **how: str) -> ConfiguredIssuer:
+        return ConfiguredIssuer(IssuerConfig(name=name, ca_dir_url="https://ca.test/dir", **how), second_ca())
+
+    configured = issuer("old", dns_challenge="rfc2136"), issuer("new", http_challenge="kvring"), issuer("bare")
+    cluster = SingleNode()
+    solver = HttpChallenges(cluster, cluster.leads)
+    issuers = Issuers(
+        {one.config.name: one for one in configured}, http_solver=lambda *_: solver, dns_solver=lambda *_: solver
+    )
+    names = ("www.example", "*.example", "mail.example"), ("own.example",)
+    certificates = [Certificate(owner="alice", issuer="old", domain=one) for one in names[0]]
+    certificates += [Certificate(owner="alice", issuer="old", domain=one, dns_challenge="other") for one in names[1]]
+    against = partial(against_moving, issuers, MemoryLookup({}))
+    assert await against("new", certificates) == [
+        "'new' validates names with http_challenge 'builtin', and not with dns_challenge 'rfc2136' as before: make sure"
+        " that this works for www.example, mail.example, or set another challenge for 'new' in config.yml on all nodes"
+        " (changes apply within 30 s)",
+        "'new' can't issue for *.example: a wildcard requires dns-01: set the certificate's dns_challenge"
+        " (in the web UI: More options, Challenge) to a provider that the DNS providers page shows as configured",
+    ]
+    assert (await against("bare", certificates))[0].startswith(
+        "'bare' can't issue for www.example, *.example, mail.example: issuer 'bare' has no default challenge"
+    )
+    assert await against("old", certificates) == []
+    gone = [replace(one, issuer="gone") for one in certificates]
+    assert [told.partition(":")[0] for told in await against("new", gone)] == ["'new' can't issue for *.example"]
+
+    moved, change = gone[0].moved("new"), wish(domain="www.example", issuer="gone", san="more.example")
+    assert check_certificate_params(ALICE, change, Common(), issuers, moved).san == "more.example"
+    with pytest.raises(InvalidRequest, match="invalid issuer 'gone'"):
+        check_certificate_params(ALICE, change, Common(), issuers)

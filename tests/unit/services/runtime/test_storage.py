@@ -1,0 +1,36 @@
+"""Storage for commands, which run the embedded one if no server does."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from acme_manager.config.embedded import EmbeddedConfig
+from acme_manager.config.model import Common, Config, Flags, VaultConfig
+from acme_manager.services.runtime import storage, storage_node
+
+
+@pytest.mark.parametrize(
+    ("restores", "forced", "others"), [(False, False, True), (True, False, False), (True, True, True)]
+)
+async def test_a_command_knows_the_other_nodes_from_the_configuration_unless_it_may_join_them_by_mistake(
+    monkeypatch: pytest.MonkeyPatch, restores: bool, forced: bool, others: bool
+) -> None:
+    known = []
+
+    @asynccontextmanager
+    async def run(_embedded: EmbeddedConfig, flags: Flags, *_: Any, **_named: Any) -> AsyncIterator[None]:
+        known.append(flags.ring_join_members)
+        yield
+
+    monkeypatch.setattr(storage_node, "run_storage_node", run)
+    embedded = EmbeddedConfig()
+    vault = VaultConfig.embedded(embedded.socket, "role", "secret")
+    config = Config(common=Common(ring_members=("127.0.0.2", "127.0.0.3")), issuers={}, vault=vault, embedded=embedded)
+    flags = Flags(ring_force_new_cluster=forced)
+    async with storage.run_embedded(config, flags, CollectorRegistry(), may_create=restores):
+        assert known == ["127.0.0.2,127.0.0.3" if others else ""]

@@ -1,0 +1,487 @@
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+from structlog.testing import capture_logs
+
+from acme_manager.domain import formats
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.errors import (
+    CertificateNotFound,
+    IssuerUnavailable,
+    NotAuthenticated,
+    StorageDenied,
+    StorageUnavailable,
+)
+from acme_manager.ports import Versioned
+from acme_manager.ring.identity import StorageIdentity, identity_to_json
+from acme_manager.services.state import index_snapshot as module
+from acme_manager.util.concurrency import background
+from tests.fakes.single_node import SingleNode
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.leader.test_reconciler import preload
+from tests.unit.services.world import ALICE, FixedClock, World, open_world, token_wish, wish
+
+IDENTITY, FOLDER = "certificates/.acme-manager/identity", "certificates/.acme-manager/picture"
+HEAD = f"{FOLDER}/head"
+
+
+class Dying(MemoryStorage):
+    """Its user dies at a write: `left` are those that still succeed, and `late` says whether the next one happens."""
+
+    def __init__(self) -> None:
+        super().__init__(FixedClock())
+        self.left, self.late = 10**9, False
+        self.read: list[str] = []
+
+    async def get(self, key: str, version: int | None = None) -> Versioned:
+        self.read.append(key)
+        return await super().get(key, version)
+
+    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
+        with self.counted() as happens:
+            return await super().put(key, value, expected=expected) if happens else 0
+
+    async def delete(self, key: str) -> None:
+        with self.counted() as happens:
+            if happens:
+                await super().delete(key)
+
+    async def purge(self, key: str) -> None:
+        with self.counted() as happens:
+            if happens:
+                await super().purge(key)
+
+    @contextmanager
+    def counted(self) -> Iterator[bool]:
+        self.left -= 1
+        yield self.left >= 0 or (self.left == -1 and self.late)
+        if self.left < 0:
+            raise StorageUnavailable("its user is dead")
+
+
+@pytest.fixture(autouse=True)
+def _worth_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_FEW", 1)
+
+
+async def identify(storage: MemoryStorage, format: int = formats.NEWEST, id: str = "here") -> None:
+    identity = StorageIdentity(id=id, format=format)
+    await storage.put(IDENTITY, identity_to_json(identity), expected=(await storage.get(IDENTITY)).version)
+
+
+@asynccontextmanager
+async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> AsyncIterator[World]:
+    """A term of a node that has nothing but storage."""
+    async with open_world(storage, load=False, **options) as world:
+        with world.reconciler.picture.following(term):
+            await world.reconciler.take_over()
+            world.state.announce_complete(world.cluster.stamp())
+            yield world
+
+
+def shown(world: World) -> dict[str, str]:
+    return {key: one.labels for key, one in world.state.certificates.items()}
+
+
+def secrets_read(storage: Dying) -> set[str]:
+    """Return the certificates whose secrets were read."""
+    return {key for key in storage.read if key.startswith("certificates/alice/")}
+
+
+async def with_picture(names: int = 20) -> Dying:
+    """Storage with certificates `n0` and so on, and their picture."""
+    storage = Dying()
+    await identify(storage)
+    async with leading(storage) as world:
+        for number in range(names):
+            await world.certificates.request(ALICE, wish(name=f"n{number}"))
+        await world.reconciler.picture.update()
+    storage.read.clear()
+    return storage
+
+
+async def relabel(world: World, name: str, labels: str) -> None:
+    await world.certificates.update(ALICE, wish(name=name, labels=labels))
+
+
+async def remove(world: World, name: str) -> None:
+    await world.removal.delete(CertificateId("alice", name=name), revoke=False)
+
+
+async def test_a_first_node_reads_the_picture_and_what_has_changed_since() -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        assert (len(shown(world)), secrets_read(storage)) == (20, set())
+        await world.certificates.request(ALICE, wish(name="new"))
+        await relabel(world, "n1", "a=b")
+        await remove(world, "n3")
+    storage.read.clear()
+    async with leading(storage) as world:
+        assert secrets_read(storage) == {f"certificates/alice/{name}" for name in ("new", "n1", "n3")}
+        assert shown(world) == {
+            **{f"alice/n{number}": "" for number in range(20) if number != 3},
+            "alice/new": "",
+            "alice/n1": "a=b",
+        }
+        assert (await world.reconciler.run_once()).figures["certificates that differed"] == 0
+
+
+@pytest.mark.parametrize("late", [False, True])
+async def test_whenever_a_leader_dies_the_next_first_node_has_what_storage_has(
+    late: bool, autojump_clock: trio.testing.MockClock, request: pytest.FixtureRequest
+) -> None:
+    """It is killed at its writes: of certificates, notes, layers, heads, and at the removal of old ones.
+
+    With `--long` at each of them.
+    """
+    before = await with_picture()
+    for writes in range(0, 200, 1 if request.config.getoption("--long") else 3):
+        storage = copy.deepcopy(before)
+        storage.late = late
+        acknowledged: dict[str, str | None] = {}
+        async with leading(storage) as world:
+            storage.left = writes
+            with trio.move_on_after(60), suppress(StorageUnavailable):
+                for turn in range(2):  # the second picture replaces the first
+                    await relabel(world, f"n{turn}", "x=y")
+                    acknowledged[f"alice/n{turn}"] = "x=y"
+                    await remove(world, f"n{turn + 10}")
+                    acknowledged[f"alice/n{turn + 10}"] = None
+                    await world.certificates.request(ALICE, wish(name=f"m{turn}"))
+                    acknowledged[f"alice/m{turn}"] = ""
+                    await world.reconciler.picture.update()
+        finished, storage.left = storage.left >= 0, 10**9
+        async with leading(storage) as world:
+            there = shown(world)
+            assert {key: there.get(key) for key in acknowledged} == acknowledged, f"after {writes} writes"
+            found = await world.reconciler.run_once()
+            assert found.figures["certificates that differed"] == 0, f"after {writes} writes: {found}"
+        if finished:
+            break
+    assert 20 < writes < 198
+
+
+async def spoil(storage: MemoryStorage, folder: str, /, **fields: object) -> None:
+    """Change fields of the first record below a folder, or of that record; without fields, remove it."""
+    place = next(iter(await storage.list(folder)), folder)
+    found = await storage.get(place)
+    assert found.value is not None
+    if fields:
+        await storage.put(place, {**found.value, **fields}, expected=found.version)
+    else:
+        await storage.purge(place)
+
+
+@pytest.mark.parametrize(
+    "spoil_it",
+    [
+        lambda storage: spoil(storage, HEAD, layout=2),
+        lambda storage: spoil(storage, HEAD, layers="none"),
+        lambda storage: spoil(storage, HEAD, storage="there"),
+        lambda storage: spoil(storage, f"{FOLDER}/parts"),
+        lambda storage: spoil(storage, f"{FOLDER}/parts", entries="eJzT0yMAAGTvBe8="),
+        lambda storage: spoil(storage, f"{FOLDER}/parts", entries="eJyr"),
+        lambda storage: spoil(storage, f"{FOLDER}/parts", entries="*"),
+        lambda storage: spoil(storage, f"{FOLDER}/parts", entries=None),
+        lambda storage: spoil(storage, f"{FOLDER}/changes", secrets=None),
+        lambda storage: spoil(storage, IDENTITY),
+        lambda storage: identify(storage, id="made anew"),
+        lambda storage: identify(storage, format=formats.PICTURE - 1),
+    ],
+)
+async def test_a_picture_that_can_not_be_trusted_is_replaced(
+    spoil_it: Callable[[MemoryStorage], Awaitable[None]],
+) -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        await relabel(world, "n1", "a=b")
+    await spoil_it(storage)
+    storage.read.clear()
+    with capture_logs() as logs:
+        async with leading(storage) as world:
+            assert [one["log_level"] for one in logs if one["event"].startswith("index snapshot")] == ["warning"]
+            assert len(secrets_read(storage)) == len(shown(world)) == 20
+            assert shown(world)["alice/n1"] == "a=b"
+            assert not ((await storage.get(HEAD)).value or {})["layers"]
+            await identify(storage)
+            await world.reconciler.picture.update()
+    storage.read.clear()
+    async with leading(storage) as world:
+        assert (len(shown(world)), secrets_read(storage)) == (20, set())
+
+
+async def test_a_token_that_was_revoked_while_all_nodes_were_stopped_never_works_again() -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        token, bearer = await world.tokens.create(token_wish())
+        _, kept = await world.tokens.create(token_wish())
+        await world.reconciler.picture.update()
+    await storage.purge(f"tokens/bob/{token.id}")  # by hand, or by an older release
+    async with open_world(storage, load=False) as world:
+        await world.reconciler.take_over()
+        assert not world.state.loaded.is_set()
+        world.state.announce_complete(world.cluster.stamp())
+        assert len(shown(world)) == 20
+        assert world.tokens.authenticate(kept).username == "bob"
+        with pytest.raises(NotAuthenticated):
+            world.tokens.authenticate(bearer)
+
+
+async def test_tokens_work_before_the_picture_is_read() -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        token, _ = await world.tokens.create(token_wish())
+    storage.read.clear()
+    async with leading(storage):
+        read = [key for key in storage.read if key.startswith(("tokens/", f"{FOLDER}/parts/"))]
+        assert (read[0], len(read)) == (f"tokens/bob/{token.id}", 2)
+
+
+async def test_what_others_have_changed_is_found_by_the_comparison_and_told() -> None:
+    storage = await with_picture()
+    await storage.purge("certificates/alice/n1")
+    await spoil(storage, "certificates/alice/n2", labels="by=hand")
+    async with leading(storage) as world:
+        done = await world.reconciler.run_once(gently=True)
+        assert (done.certificates_gone, done.certificates_changed) == (["alice/n1"], ["alice/n2"])
+        assert (len(shown(world)), shown(world)["alice/n2"]) == (19, "by=hand")
+        await world.reconciler.picture.update()
+    async with leading(storage) as world:
+        assert (await world.reconciler.run_once()).figures["certificates that differed"] == 0
+
+
+async def test_what_somebody_has_removed_is_not_renewed() -> None:
+    storage = await with_picture()
+    await storage.delete("certificates/alice/n1")
+    async with leading(storage) as world:
+        with pytest.raises(CertificateNotFound):
+            await world.certificates.renew(CertificateId("alice", name="n1"), "it is due")
+        assert world.ca.placed == []
+        assert "alice/n1" not in shown(world)
+
+
+@pytest.mark.parametrize("made", [False, True])
+@pytest.mark.parametrize("before", [False, True])
+async def test_what_an_earlier_leader_writes_last_hides_nothing(before: bool, made: bool) -> None:
+    storage = await with_picture()
+    if not before:
+        await storage.purge(HEAD)
+    async with leading(storage) as old, leading(storage, term=2) as new:
+        await relabel(new, "n1", "a=b")
+        await relabel(old, "n2", "c=d")  # it does not know yet that it no longer leads
+        await old.reconciler.picture.update()
+        await relabel(new, "n3", "e=f")
+        if made:
+            await new.reconciler.picture.update()
+    async with leading(storage, term=3) as world:
+        assert (shown(world)["alice/n1"], shown(world)["alice/n3"]) == ("a=b", "e=f")
+
+
+async def test_storage_that_went_back_in_time_has_no_picture_until_it_was_compared(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        await relabel(world, "n1", "a=b")
+        earlier = copy.deepcopy(storage)
+        await relabel(world, "n2", "c=d")
+        await world.reconciler.picture.update()
+        vars(storage).update(vars(earlier))  # an administrator restores a snapshot
+        went_back = [True]
+        monkeypatch.setattr(world.cluster.storage, "is_behind", lambda: answer(bool(went_back)))
+        monkeypatch.setattr(world.cluster.storage, "caught_up", went_back.clear)
+        assert (await world.reconciler.run_once()).certificates_changed == ["alice/n2"]
+        assert not ((await storage.get(HEAD)).value or {})["layers"]
+        await relabel(world, "n1", "g=h")
+    async with leading(storage) as world:
+        assert (shown(world)["alice/n1"], shown(world)["alice/n2"]) == ("g=h", "")
+
+
+async def test_a_picture_that_came_back_with_storage_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = await with_picture()
+    earlier = copy.deepcopy(storage)
+    await storage.purge(HEAD)
+    async with leading(storage) as world:
+        vars(storage).update(vars(earlier))
+        monkeypatch.setattr(world.cluster.storage, "is_behind", lambda: answer(True))
+        await world.reconciler.run_once()
+        await relabel(world, "n1", "a=b")
+    async with leading(storage) as world:
+        assert shown(world)["alice/n1"] == "a=b"
+
+
+async def answer(value: bool) -> bool:
+    return value
+
+
+async def test_a_node_without_a_leader_reads_the_picture_too() -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        await relabel(world, "n1", "a=b")
+    storage.read.clear()
+    cluster = SingleNode()
+    cluster.leading = False
+    async with open_world(storage, load=False, lead=False, cluster=cluster) as world:
+        await preload(world).read()
+        assert (len(shown(world)), shown(world)["alice/n1"]) == (20, "a=b")
+        assert secrets_read(storage) == {"certificates/alice/n1"}
+
+
+async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_replaces() -> None:
+    stuck = trio.Event()
+
+    async def before(step: str) -> None:
+        if step == "finalize":
+            if stuck.is_set():
+                await trio.sleep_forever()
+            raise IssuerUnavailable("away")
+
+    storage = await with_picture()
+    async with leading(storage, before=before) as world:
+        with pytest.raises(IssuerUnavailable):
+            await world.certificates.renew(CertificateId("alice", name="n1"), "it is due")
+    stuck.set()
+    async with leading(storage, before=before) as world:
+        await trio.testing.wait_all_tasks_blocked()
+        assert world.jobs.running() == ["alice/n1"]
+        assert len(shown(world)) == 20
+
+
+async def test_while_older_releases_may_lead_there_is_neither_a_picture_nor_a_note(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    storage = MemoryStorage(FixedClock())
+    await identify(storage, format=formats.PICTURE - 1)
+    async with leading(storage) as world:
+        monkeypatch.setattr(world.cluster, "format", lambda: formats.PICTURE - 1)
+        await world.certificates.request(ALICE, wish())
+        await world.reconciler.picture.update()
+        assert await storage.list(FOLDER) == []
+
+
+async def test_few_changes_cost_little_however_many_certificates_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage, written = await with_picture(100), list[int]()
+    pack = module.pack
+    monkeypatch.setattr(module, "pack", lambda entries: (written.append(len(entries)), pack(entries))[1])
+    async with leading(storage) as world:
+        for turn in range(20):
+            await relabel(world, f"n{turn}", "a=b")
+            await world.reconciler.picture.update()
+        assert max(written) < 50
+        assert sum(written) < 150
+        assert len(await storage.list(f"{FOLDER}/parts")) < 8
+    async with leading(storage) as world:
+        assert (await world.reconciler.run_once()).figures["certificates that differed"] == 0
+
+
+async def test_the_picture_has_no_entry_that_is_too_long_or_has_a_private_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        monkeypatch.setattr(module, "_LONG", 500)
+        await relabel(world, "n1", f"a={'b' * 500}")
+        await relabel(world, "n2", "a=b")
+        world.state.unclean.add("alice/n2")
+        await world.reconciler.picture.update()
+    storage.read.clear()
+    async with leading(storage) as world:
+        assert secrets_read(storage) == {"certificates/alice/n1", "certificates/alice/n2"}
+        assert (len(shown(world)), len(shown(world)["alice/n1"]), shown(world)["alice/n2"]) == (20, 502, "a=b")
+
+
+async def test_what_a_comparison_has_found_is_not_forgotten_by_the_next_leader(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+) -> None:
+    storage = await with_picture()
+    monkeypatch.setattr(module, "_FEW", 10)
+    async with leading(storage) as world, background(world.reconciler.picture.notes.run):
+        await storage.purge("certificates/alice/n1")
+        await world.reconciler.run_once()
+        await world.reconciler.picture.update()
+        await trio.sleep(1)
+    async with leading(storage) as world:
+        assert len(shown(world)) == 19
+
+
+async def test_a_policy_that_allows_no_picture_hinders_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = await with_picture()
+    put = storage.put
+
+    async def denied(key: str, value: Mapping[str, Any], *, expected: int) -> int:
+        if key.startswith(FOLDER):
+            raise StorageDenied("create, update")
+        return await put(key, value, expected=expected)
+
+    monkeypatch.setattr(storage, "put", denied)
+    async with leading(storage) as world:
+        assert len(secrets_read(storage)) == len(shown(world)) == 20
+        await relabel(world, "n1", "a=b")
+        await world.reconciler.picture.update()
+        assert shown(world)["alice/n1"] == "a=b"
+
+
+async def test_secrets_that_change_without_their_certificates_add_nothing_to_the_picture() -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        for number in range(5):
+            await world.issuing.store._storage.destroy(f"certificates/alice/n{number}", [7])
+            await world.reconciler.picture.update()
+        assert len(((await storage.get(HEAD)).value or {})["layers"]) == 1
+        assert await storage.list(f"{FOLDER}/changes") == []
+
+
+async def test_a_policy_that_does_not_name_the_picture_hinders_nobody_during_an_upgrade(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Guarded(MemoryStorage):
+        async def _history(self, key: str) -> Any:
+            if key.startswith(FOLDER):
+                raise StorageDenied(f"read on {key}")
+            return await super()._history(key)
+
+    storage = Guarded(FixedClock())
+    await identify(storage)
+    async with leading(storage) as world:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(world.cluster, "format", lambda: formats.PICTURE - 1)
+            await world.reconciler.picture.begin()
+        await world.certificates.request(ALICE, wish(name="n1"))
+        with capture_logs() as logs:
+            await world.reconciler.picture.update()
+            await relabel(world, "n1", "a=b")
+        assert not [one for one in logs if one["log_level"] == "error"]
+    async with open_world(storage, load=False) as world:
+        await preload(world).read()
+        assert shown(world) == {"alice/n1": "a=b"}
+
+
+async def test_a_picture_from_before_older_releases_led_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        with monkeypatch.context() as mixed:
+            mixed.setattr(world.cluster, "format", lambda: formats.PICTURE - 1)
+            await world.reconciler.picture.begin()
+            await relabel(world, "n1", "a=b")  # without a note
+    storage.read.clear()
+    async with leading(storage, 2) as world:
+        assert len(secrets_read(storage)) == 20
+        assert shown(world)["alice/n1"] == "a=b"
+
+
+async def test_a_certificate_that_could_not_be_noted_was_not_changed() -> None:
+    storage = await with_picture()
+    async with leading(storage) as world:
+        notes = world.reconciler.picture.notes
+        storage.fail_next = [StorageUnavailable("down")]
+        with pytest.raises(StorageUnavailable):
+            async with notes.changing("certificates/alice/n1"):
+                pytest.fail("the note is missing")
+        assert not notes.changed("certificates/alice/n1")
+        async with notes.changing("certificates/alice/n1"):
+            assert notes.changed("certificates/alice/n1")

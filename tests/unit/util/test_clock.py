@@ -1,0 +1,63 @@
+"""What has certainly passed: whatever a clock says, if it was right at any moment of the last day."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from acme_manager.util.clock import A_DAY, SystemClock
+
+NOW, YEAR = datetime(2026, 12, 22, 12, tzinfo=UTC), timedelta(days=365)
+NOTHING = datetime(1970, 1, 1, tzinfo=UTC)
+MINUTE = 60.0
+
+
+def after(*spans: tuple[float, timedelta]) -> datetime:
+    """What has passed after these hours, during each of which the clock was so far ahead. It is read every minute."""
+    readings, now = SystemClock(), 0.0
+    for hours, ahead in spans:
+        for _ in range(round(hours * 60)):
+            now += MINUTE
+            readings.add(now, NOW + timedelta(seconds=now) + ahead)
+    return readings.passed()
+
+
+def test_nothing_has_passed_until_the_process_has_run_for_a_day() -> None:
+    assert after((22.9, timedelta())) == NOTHING
+    assert after((23.1, timedelta())) == NOW + timedelta(minutes=1)
+    assert SystemClock().passed() == NOTHING
+
+
+def test_what_has_passed_is_a_day_old() -> None:
+    assert timedelta(hours=23) <= NOW + timedelta(hours=100) - after((100, timedelta())) <= timedelta(hours=23.5)
+
+
+def test_a_clock_that_is_ahead_for_hours_proves_nothing() -> None:
+    assert after((48, timedelta()), (20, YEAR)) < NOW + timedelta(hours=48)
+    assert after((48, timedelta()), (20, YEAR), (20, timedelta())) < NOW + timedelta(hours=88)
+
+
+def test_it_is_believed_once_it_has_said_so_for_a_day() -> None:
+    assert after((48, timedelta()), (24, YEAR)) > NOW + YEAR
+
+
+def test_a_clock_that_was_ahead_since_the_start_is_not_believed_after_its_correction() -> None:
+    assert after((48, YEAR), (0.1, timedelta())) < NOW + timedelta(hours=49)
+
+
+def test_another_clock_that_disagrees_counts_as_well() -> None:
+    clock, before = SystemClock(), SystemClock().now() - YEAR
+    for now in (0.0, A_DAY, 2 * A_DAY):
+        clock.look(now, [before])
+    assert clock.passed() == before
+
+
+@given(st.lists(st.tuples(st.floats(1, 30), st.integers(-400, 400)), max_size=8), st.floats(1, 22))
+def test_it_has_really_passed_if_the_clock_was_right_at_any_moment_of_the_last_day(
+    before: list[tuple[float, int]], wrong_for: float
+) -> None:
+    spans = [(hours, timedelta(days=days)) for hours, days in before]
+    lived = sum(round(hours * 60) for hours, _ in [*spans, (0.1, 0), (wrong_for, 0)])
+    assert after(*spans, (0.1, timedelta()), (wrong_for, YEAR)) <= NOW + timedelta(minutes=lived)

@@ -1,0 +1,162 @@
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+from trio.testing import MockClock
+
+from acme_manager.util.concurrency import ExpiringCache, Turn, background, in_folder, leaves, lone_error, together
+from tests.parts.program import PATIENCE
+
+
+async def test_a_single_failure_leaves_a_nursery_as_itself_and_keeps_its_cause() -> None:
+    async def fail() -> None:
+        raise KeyError("inside") from ValueError("cause")
+
+    async def fail_in_a_nursery() -> None:
+        with lone_error():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(fail)
+                nursery.start_soon(trio.sleep_forever)
+
+    with pytest.raises(KeyError) as caught:
+        await fail_in_a_nursery()
+    assert isinstance(caught.value.__cause__, ValueError)
+
+
+async def test_several_failures_stay_a_group() -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    with pytest.RaisesGroup(KeyError, KeyError), lone_error():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail)
+            nursery.start_soon(fail)
+
+
+def test_the_leaves_of_a_group_of_any_depth_are_found() -> None:
+    inner = ExceptionGroup("inner", [KeyError(), ValueError()])
+    assert [type(leaf) for leaf in leaves(ExceptionGroup("outer", [inner, OSError()]))] == [
+        KeyError,
+        ValueError,
+        OSError,
+    ]
+
+
+async def test_service_loops_end_with_their_block() -> None:
+    ended = False
+
+    async def loop() -> None:
+        nonlocal ended
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended = True
+
+    async with background(loop):
+        await trio.testing.wait_all_tasks_blocked()
+    assert ended
+
+
+async def test_a_loop_that_crashes_ends_the_block() -> None:
+    async def crash() -> None:
+        raise OSError("the socket is gone")
+
+    with pytest.raises(OSError, match="the socket is gone"):
+        async with background(crash):
+            await trio.sleep_forever()
+
+
+async def test_results_of_many_come_in_the_order_of_the_items(autojump_clock: trio.testing.MockClock) -> None:
+    running, most = 0, 0
+
+    async def late(number: int) -> int:
+        nonlocal running, most
+        running += 1
+        most = max(most, running)
+        await trio.sleep(10 - number)
+        running -= 1
+        return number * 2
+
+    assert await together(late, range(10), at_once=3) == [0, 2, 4, 6, 8, 10, 12, 14, 16, 18]
+    assert most == 3
+    assert await together(late, []) == []
+
+
+async def test_the_first_of_many_that_fails_ends_the_others() -> None:
+    async def work(number: int) -> None:
+        if number == 1:
+            raise LookupError("one")
+        await trio.sleep_forever()
+
+    with trio.fail_after(PATIENCE), pytest.raises(LookupError, match="one"):
+        await together(work, range(3))
+
+
+async def test_a_free_turn_begins_at_once_and_others_wait_for_its_end(autojump_clock: trio.testing.MockClock) -> None:
+    lock, order = trio.Lock(), list[str]()
+
+    async def work(name: str) -> None:
+        async with Turn(lock):
+            order.append(name)
+            await trio.sleep(1)
+        order.append(f"{name} ended")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(work, "a")
+        await trio.sleep(0.5)
+        async with Turn(lock):
+            order.append("b")
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            async with Turn(lock):
+                order.append("cancelled")
+    assert order == ["a", "a ended", "b"]
+    assert not lock.locked()
+
+
+async def test_entries_end_with_their_time(autojump_clock: MockClock) -> None:
+    memo = ExpiringCache[str](10, 5)
+    memo.put("a", "1")
+    await trio.sleep(9.9)
+    assert memo.get("a") == "1"
+    await trio.sleep(0.2)
+    assert memo.get("a") is None
+
+
+async def test_the_oldest_go_when_it_is_full_and_a_renewed_entry_is_not_old(
+    autojump_clock: MockClock,
+) -> None:
+    memo = ExpiringCache[str](10, 2)
+    memo.put("a", "1")
+    memo.put("b", "2")
+    await trio.sleep(9)
+    memo.put("a", "3")
+    memo.put("c", "4")
+    await trio.sleep(9)
+    assert (memo.get("a"), memo.get("b"), memo.get("c")) == ("3", None, "4")
+
+
+async def test_an_entry_that_was_wrong_can_be_forgotten(autojump_clock: MockClock) -> None:
+    memo = ExpiringCache[str](10, 5)
+    memo.put("a", "1")
+    memo.put("b", "2")
+    await trio.sleep(1)
+    memo.forget("a")
+    memo.forget("never known")
+    assert (memo.get("a"), memo.get("b")) == (None, "2")
+
+
+async def test_a_folder_that_hangs_is_an_error_after_a_while_and_keeps_no_other_waiting() -> None:
+    """As those of a host that is off do."""
+    over = threading.Event()
+    try:
+        for _ in range(5):  # more than it has threads
+            with pytest.raises(OSError, match="does not respond"):
+                await in_folder(Path("hung"), over.wait, patience=0.01)
+        assert await in_folder(Path("fine"), str.upper, "done", patience=PATIENCE) == "DONE"
+    finally:
+        over.set()

@@ -1,0 +1,239 @@
+"""Operations on the pages: chosen in a form, previewed, confirmed, watched, paused, resumed and aborted."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import attrs
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.domain.bulk_operation import Failure
+from acme_manager.domain.request import OperationParams
+from acme_manager.domain.token import Scope
+from acme_manager.web.bulk_operations import Draft, grouped
+from acme_manager.web.forms import Form
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.orders.test_fallback import second_ca
+from tests.unit.services.world import ALICE, NOW, MovableClock, wish
+from tests.unit.web.browser import administrator, owner
+
+
+async def make(api: Api, clock: MovableClock, *owners: str) -> None:
+    for name in owners:
+        await api.world.certificates.request(attrs.evolve(ALICE, username=name), wish())
+    clock.at = NOW + timedelta(hours=1)
+
+
+async def test_an_operation_is_chosen_previewed_confirmed_watched_paused_resumed_and_aborted() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await make(api, clock, "alice", "bob")
+        admin = await administrator(api)
+        assert "No bulk operations yet" in (await admin.get("operations")).text
+        form = (await admin.get("operation-new")).form("operation-preview")
+        preview = await admin.submit(
+            form, kind="replace", names="*.com", issuers=("test",), revoke="on", reason="keyCompromise"
+        )
+        assert preview.status == 200
+        assert preview.root.one("h1").text == "Replace 2 certificates?"
+        assert "alice 1" in preview.id("by-owner").text
+        assert api.services.operations.list() == []
+
+        confirm = preview.form("operation-start")
+        again = await admin.submit(confirm, typed="3")
+        assert (again.status, again.wrong()) == (
+            400,
+            {
+                "typed": "the number you typed does not match the selection, which now has 2 certificates: "
+                "check the selection, then type 2 to confirm"
+            },
+        )
+        begun = await admin.submit(again.form("operation-start"), typed="2")
+        assert begun.goes_to == "operation?id=1&said=started"
+        (operation,) = api.services.operations.list()
+        assert operation.selector.names == ("*.com",)
+        assert operation.selector.issuers == ("test",)
+        assert (operation.revoke, operation.reason and operation.reason.name) == (True, "keyCompromise")
+        assert operation.created_by.startswith("API key, request ")
+
+        page = await admin.follow(begun)
+        assert "has been started" in page.said
+        assert "0 done 2 remaining" in page.id("operation-now").text
+        assert page.id("what").text.count("test") == 1
+        page = await admin.follow(await admin.submit(page.form("operation-pause")))
+        assert "no new orders are started" in page.said
+        page = await admin.follow(await admin.submit(page.form("operation-resume")))
+        abort = await admin.get("operation-abort?id=1")
+        refused = await admin.submit(abort.form("operation-abort"), typed="no")
+        assert (refused.status, refused.wrong()) == (400, {"typed": "type 'abort' to confirm"})
+        page = await admin.follow(await admin.submit(abort.form("operation-abort"), typed="abort"))
+        assert "Aborted" in page.root.one("h1").text
+        assert not page.root.all("form", action="operation-resume")
+        assert not (await admin.get("operation-abort?id=1")).has_form("operation-abort")  # it has ended
+        assert "Aborted" in (await admin.get("operations")).id("operation-list").text
+        (record,) = (await admin.json("operations")).json
+        assert record == (await admin.json("operation?id=1")).json
+        assert (record["id"], record["state"], record["left"]) == ("1", "aborted", 2)
+
+
+async def test_what_is_selected_in_the_table_is_renewed_replaced_or_revoked_by_its_name() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await make(api, clock, "alice", "bob")
+        admin = await administrator(api)
+        table = await admin.get("certificates")
+        serials = tuple(one["value"] for one in table.root.all("input", name="serials"))
+        for kind, title in (("renew", "Renew"), ("replace", "Replace"), ("revoke", "Revoke")):
+            preview = await admin.submit(table.form("operation-preview"), kind=kind, serials=serials)
+            assert preview.root.one("h1").text == f"{title} 2 certificates?"
+            assert "Certificates example.com, example.com" in preview.id("comes-to").text
+            assert not any(serial in preview.id("comes-to").text for serial in serials)
+
+
+async def test_an_old_key_type_goes_over_days_and_a_drill_is_there_to_compare_with() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await make(api, clock, "alice", "bob", "carol")
+        (first, *_) = api.world.state.certificates.records()
+        api.world.state.publish(replace(first, acme_account="a", acme_client="Caddy/2"))
+        admin = await administrator(api)
+        causes = (await admin.get("operations")).id("causes")
+        (link,) = (one for one in causes.all("a") if one.text == "Phase out an old key type")
+        form = (await admin.get(link["href"])).form("operation-preview")
+        assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
+        preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
+        assert "2 certificates 2 days total duration 1 certificate per day" in preview.id("comes-to").text
+        assert "Caddy/2 generates the key" in preview.id("unable").text
+        page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
+        assert "Certificates that still have an old key type: ec256" in page.id("operation-now").text
+
+        (link,) = (one for one in causes.all("a") if "mass-revocation drill" in one.text)
+        preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
+        page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="1"))
+        assert page.root.one("h1").text.startswith("Drill: replace 1 certificate")
+        assert "0 of 1 verified as deployed" in page.id("outcome").text
+        assert "“Drill: replace 1 certificate”" in (await admin.get("operation-abort?id=2")).root.one("h1").text
+        assert "0 of 1" in (await admin.get("operations")).id("drills").text
+        assert "Drill: replace 1 certificate" in (await admin.get()).id("progress").text
+
+
+async def test_a_ca_is_left_from_the_question_what_happened() -> None:
+    async with open_api(clock=(clock := MovableClock()), fallback={"second": second_ca()}) as api:
+        await make(api, clock, "alice")
+        admin = await administrator(api)
+        (link,) = [one["href"] for one in (await admin.get("operations")).root.all("a") if "Migrate to" in one.text]
+        form = (await admin.get(link)).form("operation-preview")
+        assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("'to' must be one of")
+        preview = await admin.submit(form, issuers="test", to="second", issued_before="2027-01-01")
+        assert "New issuer second" in preview.id("comes-to").text
+        assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("comes-to").text
+        assert "second 1 no known rate limit" in preview.id("by-issuer").text
+        begun = await admin.submit(preview.form("operation-start"), typed="1")
+        assert "New issuer second" in (await admin.follow(begun)).text
+        assert "Move 1 certificate" in (await admin.get()).id("happening").text
+
+
+async def test_as_many_serial_numbers_as_a_ca_publishes_can_be_pasted() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await make(api, clock, "alice")
+        ((_, certificate),) = api.world.state.certificates.items()
+        serials = [certificate.serial, *(f"{number:036x}" for number in range(1, 2501))]
+        admin = await administrator(api)
+        form = (await admin.get("operation-new")).form("operation-preview")
+        preview = await admin.submit(form, kind="renew", serials="\n".join(serials))
+        assert preview.root.one("h1").text == "Renew 1 certificate?"
+        edited = await admin.submit(preview.form("operation-new"))
+        assert edited.form("operation-preview").values["serials"].count("\n") == 2500
+        begun = await admin.submit(preview.form("operation-start"), typed="1")
+        assert begun.goes_to == "operation?id=1&said=started"
+
+
+async def test_a_link_fills_the_form_and_the_preview_leads_back_to_it() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await make(api, clock, "alice")
+        admin = await administrator(api)
+        page = await admin.get(
+            "operation-new?kind=renew&serials=0A:1B&serials=2c&issuers=gone&labels=env%3Dprod&owners=alice"
+        )
+        values = page.form("operation-preview").values
+        assert (values["serials"], values["labels"], values["owners"]) == ("0A:1B\n2c", "env=prod", "alice")
+        assert values["issuers"] == "gone"  # also where no certificate is of it any more
+        preview = await admin.submit(page.form("operation-preview"))
+        assert "There is nothing to do" in preview.said
+        assert preview.root.one("h1").text == "Nothing to renew"
+        marked = await admin.submit((await admin.get("operation-new?kind=replace&ari=on")).form("operation-preview"))
+        assert marked.root.one("h1").text == "Replace certificates marked for early renewal?"
+        api.world.ca.said = replace(api.world.ca.said, renewal_info=False)
+        form = (await admin.get("operation-new?kind=replace&ari=on&issuers=test")).form("operation-preview")
+        untold = await admin.submit(form)
+        assert "None of your CAs announces upcoming revocations" in untold.said
+        (paste,) = (one["href"] for one in untold.root.all("a") if one.text == "Paste serial numbers")
+        assert "serials" in (await admin.get(paste)).form("operation-preview").values
+        assert not any(one.has_form("operation-start") for one in (preview, untold))
+        back = await admin.submit(preview.form("operation-new"))
+        assert back.form("operation-preview").values | {"form_token": ""} == values | {"form_token": ""}
+
+
+@pytest.mark.parametrize(
+    ("typed", "field"),
+    [
+        ({"all": "on"}, "kind"),
+        ({"kind": "renew"}, "all"),
+        ({"kind": "renew", "all": "on", "names": "a.example"}, "all"),
+        ({"kind": "renew", "all": "on", "issued_before": "yesterday"}, "issued_before"),
+        ({"kind": "renew", "all": "on", "revoke": "on"}, "revoke"),
+        ({"kind": "renew", "all": "on", "reason": "keyCompromise"}, "reason"),
+        ({"kind": "replace", "all": "on", "days": "500"}, "days"),
+        ({"kind": "replace", "all": "on", "share": "500"}, "share"),
+    ],
+)
+async def test_what_is_wrong_is_said_at_its_field_and_what_was_typed_is_kept(typed: dict[str, str], field: str) -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        page = await admin.submit((await admin.get("operation-new")).form("operation-preview"), **typed)
+        assert page.status == 400
+        assert page.root.all(id=f"field-{field}")
+        assert page.root.all("a", href=f"#field-{field}")
+        kept = page.form("operation-preview").values
+        assert {name: kept.get(name) for name in typed} == typed
+
+
+async def test_only_administrators_have_operations() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await make(api, clock, "alice")
+        admin, alice = await administrator(api), await owner(api, *Scope)
+        token = (await alice.get("certificates")).form("logout").values["form_token"]
+        for address in ("operations", "operation?id=1", "operation-new", "operation-abort?id=1"):
+            assert (await alice.get(address)).status == 403
+            assert (await alice.json(address)).status == 403
+        for action in ("preview", "start", "pause", "resume", "abort"):
+            values = {"form_token": token, "kind": "revoke", "all": "on", "typed": "1", "id": "1"}
+            assert (await alice.post(f"operation-{action}", values)).status == 403
+        assert api.services.operations.list() == []
+        assert (await admin.get("operation?id=9")).status == 404
+
+
+def test_people_leave_out_the_zone_or_the_time_and_mean_utc() -> None:
+    def read(text: str) -> str:
+        return Draft.read(Form({"issued_before": (text,)})).params.issued_before
+
+    assert read("2026-11-24") == "2026-11-24T00:00:00Z"
+    assert read("2026-11-24 12:30") == "2026-11-24T12:30:00Z"
+    assert read("2026-11-24T12:30:00+01:00") == "2026-11-24T12:30:00+01:00"
+
+
+def test_a_form_says_what_it_was_made_of() -> None:
+    params = OperationParams(
+        issuers=("a", "b"), names=("*.x", "y"), labels=("env=prod", "team"), ari=True, reason="superseded"
+    )
+    draft = Draft(kind="replace", params=params)
+    assert Draft.read(Form({name: (value,) for name, value in draft.fields})) == draft
+
+
+def test_failures_are_put_together_by_what_was_said() -> None:
+    failures = [
+        Failure(key="alice/www", cause="dns", error="no record"),
+        Failure(key="bob/test/a.example", cause="", error="a.example is refused"),
+        Failure(key="bob/test/b.example", cause="", error="b.example is refused"),
+    ]
+    (first, refused), (second, others) = grouped(failures)
+    assert (first, [id.key for id in refused]) == (("", "a.example is refused"), [one.key for one in failures[1:]])
+    assert (second, [id.key for id in others]) == (("dns", "no record"), ["alice/www"])

@@ -1,0 +1,193 @@
+"""The readiness report: the same numbers on the page, as CSV and as CycloneDX, and whoever counts again gets them."""
+
+from __future__ import annotations
+
+import csv
+import json
+from collections import Counter
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+
+import attrs
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.x509.oid import ExtendedKeyUsageOID
+from cyclonedx.schema import SchemaVersion
+from cyclonedx.validation.json import JsonStrictValidator
+
+from acme_manager.config.model import Common
+from acme_manager.domain.certificate import certificate_from_json
+from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.keys import common_name
+from tests.unit.api.test_audit import audited
+from tests.unit.api.world import Api, open_api
+from tests.unit.domain.test_pem_files import BEGIN, LEAF
+from tests.unit.services.discovery.test_inventory import told
+from tests.unit.services.world import ALICE, MovableClock, wish, with_limits
+from tests.unit.web.browser import Page, administrator, owner
+
+TYPES = ("ec256", "ec256", "ec384", "ec256", "ec384")
+
+
+async def furnish(api: Api) -> None:
+    """Five certificates: two are served, one is installed, and nobody knows of the others."""
+    made = [
+        (await api.world.certificates.request(ALICE, wish(domain=f"{number}.example", key_type=kind))).certificate
+        for number, kind in enumerate(TYPES)
+    ]
+    seen = Served(ok=True, at="2026-11-24T12:00:00Z")
+    installed = [
+        Installed(issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=seen if number < 2 else None)
+        for number, one in enumerate(made[:3])
+    ]
+    api.services.reports.take("alice", Report(host="web-1", certificates=tuple(installed)))
+
+
+def shown(page: Page, card: str) -> Mapping[str, str]:
+    rows = page.id(card).all("tr")[1:]
+    return {row.one("th").text: row.all("td")[-1].text for row in rows if row.all("th", scope="row")}
+
+
+async def test_page_csv_and_cyclonedx_have_the_numbers_that_the_certificates_themselves_give() -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await furnish(api)
+        browser = await administrator(api)
+        page, table = await browser.get("readiness"), await browser.get("readiness-csv")
+        inventory = await browser.get("readiness-cyclonedx")
+        document = json.loads(inventory.body)
+        assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(inventory.body) is None
+
+        # The script of somebody who has nothing but the certificates.
+        keys, signatures = Counter[str](), Counter[str]()
+        listed = (await api.client.get("/api/v1/certificate/metadata", headers=api.token())).json
+        for one in map(certificate_from_json, await listed):
+            text = (await api.world.issuing.store.read(one.id)).cert
+            leaf = x509.load_pem_x509_certificate(text.encode())
+            key = leaf.public_key()
+            assert isinstance(key, ec.EllipticCurvePublicKey)
+            keys[f"ECDSA-{key.key_size}"] += 1
+            signatures[str(leaf.signature_hash_algorithm and leaf.signature_hash_algorithm.name)] += 1
+        assert keys == {"ECDSA-256": 3, "ECDSA-384": 2}
+
+        lines = {(what, value): number for what, value, number in csv.reader(table.body.lstrip("\ufeff").splitlines())}
+        assert {value: int(number) for (what, value), number in lines.items() if what == "key"} == keys
+        assert {name: int(number) for name, number in shown(page, "cryptography").items() if name in keys} == keys
+        certificates = [one for one in document["components"] if one["bom-ref"].startswith("certificate ")]
+        facts = [{one["name"]: one["value"] for one in certificate["properties"]} for certificate in certificates]
+        assert Counter(one["acme-manager:key"] for one in facts) == keys
+        refs = Counter(
+            one["cryptoProperties"]["certificateProperties"]["signatureAlgorithmRef"] for one in certificates
+        )
+        assert sorted(refs.values()) == sorted(signatures.values())
+        properties = {one["name"]: one["value"] for one in document["metadata"]["properties"]}
+        assert {
+            f"acme-manager:{what}: {value}": number for (what, value), number in lines.items() if value != "value"
+        } == properties
+
+        # What people ask such an inventory: which keys are weak, what quantum computers could break, and what ends.
+        algorithms = [one["cryptoProperties"].get("algorithmProperties", {}) for one in document["components"]]
+        strengths = {one["classicalSecurityLevel"] for one in algorithms if "classicalSecurityLevel" in one}
+        assert strengths == {128, 192}
+        assert {one["nistQuantumSecurityLevel"] for one in algorithms if one} == {0}
+        ends = {one["cryptoProperties"]["certificateProperties"]["notValidAfter"][:10] for one in certificates}
+        assert ends == {"2027-02-22"}
+
+        automatic = {name: number for (what, name), number in lines.items() if what == "automation"}
+        assert automatic == {"served": "2", "installed": "1", "renewed": "2", "wrong": "0"}
+        assert list(shown(page, "automation").values()) == list(automatic.values())
+
+        clock.at += timedelta(days=8)  # nobody knows what a silent host has
+        api.services.reports.notice_silence()
+        assert (await api.services.witness.report()).automation["renewed"] == 5
+
+
+async def test_it_says_what_shorter_lifetimes_mean_and_what_people_have_done() -> None:
+    async with open_api(common=Common(cert_days_renewal="20-30")) as api, audited(api):
+        await furnish(api)
+        with_limits(api.services.settings, "letsencrypt")
+        browser = await administrator(api)
+        for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
+            api.services.audit.note(action=action, actor=actor, object="alice/test/0.example", status=200)
+        found = await api.services.witness.report()
+        assert found.by_hand["Renewed a certificate"] == 1
+        today, hundred, shorter = found.paces
+        assert (today.days, hundred.days, shorter.days) == (0, 100, 47)
+        assert round(today.per_day, 2) == round(hundred.per_day, 2) == round(5 / 65, 2)  # they live for 90 days
+        assert round(shorter.per_day, 2) == round(5 / 22, 2)  # renewed 20 to 30 days before
+        assert "Renewed a certificate: 1" in (await browser.get("readiness")).id("by-hand").text
+        assert (await (await owner(api)).get("readiness")).status == 403
+
+
+async def test_it_lists_what_loses_a_purpose_and_offers_to_move_that_to_another_ca() -> None:
+    both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    async with open_api() as api:
+        made = []
+        for number, purposes in enumerate((both, both[:1], both[::-1], both[1:], [])):
+            api.world.ca.purposes = purposes
+            made.append((await api.world.certificates.request(ALICE, wish(domain=f"{number}.example"))).certificate)
+        browser = await administrator(api)
+        page = await browser.get("readiness")
+        assert [one.text for one in page.id("losing").all("a")] == ["0.example", "2.example"]
+        moving = (await browser.submit(page.form("operation-new"))).form("operation-preview")
+        assert moving.values["kind"] == "move"
+        assert moving.values["serials"].split() == [made[0].serial, made[2].serial]
+        (config,) = (one for one in api.services.settings.issuers.values() if one.name == "test")
+        private = attrs.evolve(config, ca_bundle=Path("/root.pem"))
+        assert not (await api.services.witness.report()).losing({"test": private})
+        api.world.state.publish(made[0].moved("private"))
+        assert [one.domain for one in (await api.services.witness.report()).losing({"test": config})] == ["2.example"]
+
+
+async def test_what_could_not_be_read_and_what_others_have_issued_is_in_the_report() -> None:
+    async with open_api() as api:
+        await furnish(api)
+        witness, sightings = api.services.witness, api.services.sightings
+        gone = api.world.state.certificates.get("alice/test/4.example")
+        assert gone is not None
+        path = next(one for one in await api.world.storage.list("certificates") if one.endswith("4.example"))
+        await api.world.storage.purge(path)
+        with sightings.following():
+            await sightings.take("alice", told("nmap", (LEAF, "10.0.0.1:443")))
+            found, page = await witness.report(), await (await administrator(api)).get("readiness")
+        assert (found.total, found.unread, sum(found.counts["key"].values())) == (5, 1, 4)
+        assert found.elsewhere == {"unknown": 1}
+        assert "1 certificate could not be read yet" in page.said
+        assert shown(page, "elsewhere") == {"Unmanaged": "1"}
+
+
+async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:
+    key = rsa.generate_private_key(65537, 1024)
+    name = common_name("printer.example.com")
+    printer = x509.CertificateBuilder(name, name, key.public_key(), 1, BEGIN, BEGIN.replace(year=2036)).sign(
+        key, SHA256()
+    )
+    async with open_api(clock=MovableClock()) as api:
+        await furnish(api)
+        browser = await administrator(api)
+        assert "None found" in (await browser.get("inventory")).id("weak").text
+        await api.services.sightings.take("", told("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443")))
+
+        weaknesses = (await browser.get("inventory")).id("weak").text
+        assert "RSA keys shorter than 2048 bits 1 discovered certificate" in weaknesses
+        assert "Lifetimes longer than 398 days 1 discovered certificate" in weaknesses
+        assert "discovered weakness,short_rsa,1" in (await browser.get("inventory-csv")).body
+        assert "1 discovered" not in (await (await owner(api)).get("inventory")).text, "another owner does not see it"
+
+        for query in ("weakness=short_rsa", "q=rsa1024"):
+            page = await browser.get(f"findings?{query}")
+            assert "RSA-1024 Weak key" in page.text
+            assert "www.example.com" not in page.text
+        _, row = csv.reader((await browser.get("findings-csv?weakness=long_life")).body.splitlines())
+        assert (row[0], row[2], row[3], row[-1]) == (
+            "printer.example.com",
+            "RSA-1024",
+            "short_rsa long_life",
+            "10.0.0.9:443",
+        )
+
+        assert shown(await browser.get("readiness"), "cryptography")["RSA-1024"] == "1"
+        inventory = (await browser.get("readiness-cyclonedx")).body
+        assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(inventory) is None
+        assert {"RSA-1024", "printer.example.com"} <= {entry["name"] for entry in json.loads(inventory)["components"]}

@@ -1,0 +1,388 @@
+"""The first page: whether anything is wrong, and what helps; and what owners and the public see of it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from typing import Any
+
+import attrs
+import msgspec
+import pytest
+
+from acme_manager.domain.bulk_operation import OperationKind
+from acme_manager.domain.certificate import API, CertificateId
+from acme_manager.domain.host_report import Installed, Report, Served
+from acme_manager.domain.renewal_plan import RenewalState
+from acme_manager.domain.runbook import entry_of
+from acme_manager.domain.times import rfc3339
+from acme_manager.domain.titles import of_certificate
+from acme_manager.domain.token import Scope
+from acme_manager.errors import CertificateNotFound, IssuanceFailed, WrongStorage
+from acme_manager.services.certificates.actions import SERVER
+from acme_manager.services.health.readiness import Findings, Health
+from acme_manager.services.runtime.settings import Settings
+from tests.bench.ui_server import disturb, seed
+from tests.fakes.single_node import SingleNode
+from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import ALICE, NOW, wish
+from tests.unit.web.browser import Browser, Page, administrator, owner
+
+ALL = "All 3 certificates are deployed"
+HEAVIEST = 60_000  # octets of the page, in the worst case; style and script come to 15,000 more
+
+
+@asynccontextmanager
+async def in_disorder(number: int = 300) -> AsyncIterator[Api]:
+    async with open_api() as api:
+        seed(api, number)
+        disturb(api)
+        yield api
+
+
+def wrong(page: Page) -> dict[str, Any]:
+    """What is wrong, by its heading."""
+    items = page.id("wrong").one("ul", class_="wrong").parts
+    return {one.one("h3").text: one for one in items if not isinstance(one, str) and one.all("h3")}
+
+
+def public(settings: Settings) -> None:
+    settings.go_by(attrs.evolve(settings.config, ui=attrs.evolve(settings.config.ui, public_read=True)))
+
+
+async def lacking() -> Findings:
+    return {"forwarding": "no route", "dns route53": "lego provides it", "plugin hook": None, "storage disk": "full"}
+
+
+async def test_it_says_at_once_that_all_is_well_and_what_is_next() -> None:
+    async with open_api() as api:
+        seed(api, 3)
+        admin = await administrator(api)
+        known = api.world.state.certificates.records()
+        for number, (title, tone) in enumerate(
+            (
+                ("3 certificates are not verified on any host", "quiet"),
+                ("1 certificate is deployed; 2 certificates are not verified on any host", "quiet"),
+                (ALL, "good"),
+            )
+        ):
+            for one in known[: (0, 1, 3)[number]]:
+                shows = Installed(issuer=one.issuer, domain=one.domain, name=one.name, fingerprint=one.fingerprint)
+                shows = attrs.evolve(shows, served=Served(ok=True))
+                api.services.reports.take(one.owner, Report(host=f"of-{one.domain}", certificates=(shows,)))
+            page = await admin.get()
+            assert page.root.one("h1").text == title
+            assert tone in page.id("summary")["class"]
+        assert "3 certificates, verified within the last day, next renewal in" in page.id("summary").text
+        assert not page.id("wrong").all("li")
+        assert page.id("upcoming").one("img")["alt"].endswith("from the first to expire to the last: 3 deployed")
+        assert page.id("upcoming").one("svg", class_="histogram")["aria-label"].startswith("Planned renewals in the")
+        assert "1 node, leader alone, storage available" in page.id("cluster").text
+        assert "23 Dec" in page.id("upcoming").text
+        admin.keep("acme_manager_zone", "Pacific/Kiritimati")  # where it is tomorrow
+        assert "24 Dec" in (await admin.get()).id("upcoming").text
+
+
+async def test_a_deleted_certificate_that_a_host_serves_has_a_date_and_a_way_back() -> None:
+    async with open_api() as api:
+        known = (await api.world.certificates.request(ALICE, wish())).certificate
+        served = Served(ok=True, serial=known.serial, not_after=rfc3339(NOW + timedelta(days=60)))
+        has = Installed(issuer=known.issuer, domain=known.domain, fingerprint=known.fingerprint, served=served)
+        api.services.reports.take("alice", Report(host="web-1", certificates=(has,)))
+        admin = await administrator(api)
+        await api.services.removal.delete(known.id, revoke=False)
+        page = await admin.get()
+        (problem,) = wrong(page).values()
+        assert entry_of("deleted").about("web-1", "example.com") in problem.text
+        assert "outage expected in 60 days" in problem.text
+        assert page.root.one("h1").text.startswith("Outage expected in")
+        await admin.submit(page.form("certificate-restore"))
+        assert not (await admin.get()).id("wrong").all("li")
+        api.world.state.withdraw(known.id.key)
+        api.world.state.publish(msgspec.structs.replace(known, owner="bob"))  # who has it now
+        assert not (await admin.get()).id("wrong").all("li")
+
+
+async def test_what_an_agent_has_imported_is_no_trouble_until_it_should_have_been_requested() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        for days, troubles in ((60, 0), (13, 1)):
+            served = Served(ok=True, serial=str(days), not_after=rfc3339(NOW + timedelta(days=days)))
+            has = Installed(issuer="test", domain="example.com", fingerprint="of certbot", served=served, listed=True)
+            api.services.reports.take("alice", Report(host="web-1", certificates=(has,)))
+            page = await admin.get()
+            assert len(page.id("wrong").all("li")) == troubles, page.id("wrong").text
+            assert ("outage expected in 13 days" in page.text) == bool(troubles)
+
+
+async def test_failures_with_one_cause_are_one_thing_with_its_reason_and_its_remedy() -> None:
+    async with in_disorder() as api:
+        page = await (await administrator(api)).get()
+        found = wrong(page)
+        assert page.root.one("h1").text == "Outage in progress: clients see certificate errors"
+        assert f"{len(found)} alerts need attention" in page.id("summary").text
+        unreachable = next(one for title, one in found.items() if "and 37 more" in title)
+        assert "The renewal is failing: the CA can't be reached: connection refused" in unreachable.text
+        assert "next attempt in" in unreachable.text
+        assert unreachable.one("a", class_="button")["href"] == "certificates?condition=failing&issuer=test"
+        unknown = next(one for title, one in found.items() if title.startswith("Unknown expiry"))
+        assert unknown.one("form")["action"] == "certificate-renew"
+        assert [one["name"] for one in unknown.all("input")] == ["form_token", "owner", "issuer", "domain"]
+        dns = next(one for one in found.values() if "NXDOMAIN" in one.text)
+        assert "ns1.example (192.0.2.1): has no such record" in dns.text
+        asked = next(one for title, one in found.items() if title == "Request failed new.shop.example")
+        again = "certificate-request?owner=team01&domain=new.shop.example&issuer=test"
+        assert asked.one("a", class_="button")["href"] == again
+
+
+async def test_what_was_removed_from_storage_by_hand_can_be_requested_again_or_dismissed() -> None:
+    async with open_api() as api:
+        world, admin, alice = api.world, await administrator(api), await owner(api)
+        ids = [(await world.certificates.request(ALICE, wish(domain=f"{n}.example"))).certificate.id for n in range(4)]
+        renewed, *compared, _kept = ids
+        for id in (renewed, *compared):
+            await world.storage.purge(f"certificates/{id.key}")
+        with pytest.raises(CertificateNotFound):
+            await world.certificates.renew(renewed, "due")
+        (problem,) = wrong(await admin.get()).values()
+        assert "0.example" in problem.text
+        assert "missing from storage, but was not deleted through this server" in problem.text
+        assert "Failed" not in problem.text
+        again = next(one["href"] for one in problem.all("a") if one.text == "Request again")
+        assert (await alice.get(again)).form("certificate-request").values["domain"] == "0.example"
+        page = await admin.get(of_certificate(renewed))
+        assert "0.example Removed" in page.root.one("h1").text
+        assert "restore its secret in Vault" in page.text
+
+        await world.reconciler.run_once()
+        home = await admin.get()
+        (problem,) = wrong(home).values()
+        assert "and 1 more" not in problem.text
+        assert all(f"{n}.example" in problem.text for n in range(3))
+        home = await admin.follow(await admin.submit(home.form("certificates-dismiss")))
+        assert not home.id("wrong").all("li")
+
+
+async def test_a_secret_that_was_restored_by_hand_is_no_problem() -> None:
+    async with open_api() as api:
+        world = api.world
+        id = (await world.certificates.request(ALICE, wish())).certificate.id
+        key = f"certificates/{id.key}"
+        secret = await world.storage.get(key)
+        await world.storage.purge(key)
+        await world.reconciler.run_once()
+        admin = await administrator(api)
+        assert "1 alert needs attention" in (await admin.get()).text
+        await world.storage.put(key, secret.value, expected=0)
+        await world.reconciler.run_once()
+        assert not (await admin.get()).id("wrong").all("li")
+
+
+async def test_a_zone_is_one_problem_and_all_of_it_is_retried_at_once() -> None:
+    async with open_api() as api, audited(api):
+        state = api.world.state
+        error = "name server 192.0.2.1 is not authoritative for any zone that contains _acme-challenge.{}"
+        facts: dict[str, Any] = {
+            "cause": "unknown_zone",
+            "cure": "person",
+            "failures": 2,
+            "retry_at": NOW + timedelta(hours=1),
+        }
+        for name, age in (("pay", 85), ("old", 85), ("gone", 91)):
+            one = certificate(f"{name}.nowhere.example", age=age, issuer="test")
+            state.publish(one)
+            state.publish_renewal(
+                one.id.key, RenewalState(leaf=one.fingerprint, error=error.format(one.domain), **facts)
+            )
+        asked = {"began": rfc3339(NOW), "outcome": "failed", "error": error, "cause": "unknown_zone"}
+        asked["request"] = {"issuer": "test", "domain": "new.nowhere.example", "labels": "env=prod"}
+        api.world.cluster.put("attempt/alice/test/new.nowhere.example", json.dumps([asked]).encode())
+        admin = await administrator(api)
+        page = await admin.get()
+        ((title, found),) = wrong(page).items()
+        assert title == "Zone nowhere.example: 4 certificates"
+        assert "1 expired 2 renewal failed 1 request failed" in found.text
+        assert "Retry all 4" in found.text
+        page = await admin.follow(await admin.submit(page.form("certificates-retry")))
+        assert not any(one.failures for _, one in state.renewals.items())
+        assert "being retried" in page.said
+        await api.settle()
+        first = api.services.certificates.find(CertificateId("alice", "test", "new.nowhere.example"))
+        assert first.labels == "env=prod"
+        noted = {(one["action"], one.get("object"), one.get("status")) for one in await entries(api)}
+        assert ("certificate.request", "alice/test/new.nowhere.example", 202) in noted
+        assert [status for action, _, status in noted if action == "certificate.renew"] == [202]
+
+
+async def test_hosts_are_told_once_and_not_by_certificate() -> None:
+    async with open_api() as api:
+        names = ("a.example", "b.example", "c.example")
+        for name in names:
+            api.world.state.publish(certificate(name, issuer="test"))
+        old = [Installed(issuer="test", domain=name, fingerprint="before") for name in names]
+        api.services.reports.take("alice", Report(host="lb-1", certificates=tuple(old)))
+        page = await (await administrator(api)).get()
+        assert page.root.one("h1").text.startswith("Outage expected in ")
+        assert "UTC, a.example on lb-1 will expire" in page.id("summary").text
+        assert "1 alert needs attention" in page.id("summary").text
+        assert list(wrong(page)) == ["lb-1 serves 3 old certificates"]
+
+
+async def test_what_visitors_notice_first_is_said_first_and_then_what_nobody_notices() -> None:
+    async with in_disorder() as api:
+        page = await (await administrator(api)).get()
+        titles = list(wrong(page))
+        assert titles[0].startswith("Expired ")
+        assert "causing an outage" in wrong(page)[titles[0]].text
+        assert titles[1] == "Storage is unavailable"
+        assert "outage expected in" in wrong(page)[titles[1]].text
+        assert titles.index("The new config.yml can't be applied") > max(
+            number for number, title in enumerate(titles) if "outage expected in" in wrong(page)[title].text
+        )
+
+
+async def test_what_is_wrong_with_the_node_is_said_in_plain_words() -> None:
+    async with in_disorder() as api:
+        titles = list(wrong(await (await administrator(api)).get()))
+        assert {
+            "Issuer test is unavailable",
+            "The cleanup worker is failing on node-1",
+            "The rate limits of test are exhausted",
+            "The new config.yml can't be applied",
+        } <= set(titles)
+        found = wrong(await (await owner(api)).get())["Issuer test is unavailable"].text
+        assert "contact your administrator" in found
+        assert "ca_dir_url" not in found
+        await api.services.dependencies.look(lacking)
+        found = wrong(await (await administrator(api)).get())
+        assert "Lego provides it." in found["DNS provider route53 can't be used"].text
+        assert "This node can't reach the leader" in found
+        api.world.cluster.leading = False
+        page = await (await administrator(api)).get()
+        assert "outage expected in" in wrong(page)["The cluster has no leader"].text
+        assert "no leader" in page.id("cluster").text
+
+
+async def test_a_certificate_that_the_server_itself_lacks_is_one_problem_with_its_name() -> None:
+    async def refuse(_step: str) -> None:
+        raise IssuanceFailed("port 80 is closed")
+
+    async def unordered() -> Findings:
+        return {"certificate acme.example.com": "port 80 is closed"}
+
+    async with open_api() as api:
+        api.world.ca._before = refuse
+        with pytest.raises(IssuanceFailed):
+            await api.world.certificates.request(SERVER, wish(domain="acme.example.com", name=API))
+        admin = await administrator(api)
+        assert list(wrong(await admin.get())) == ["Request failed acme.example.com"]
+        await api.services.dependencies.look(unordered)  # which only the leader knows
+        assert list(wrong(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
+
+
+async def test_another_storage_is_said_of_this_node_and_of_others_and_so_is_a_restored_one() -> None:
+    async def restored() -> Mapping[str, str]:
+        return {"restored": "storage went back to an older state: certificates lost: 1 (a/b)"}
+
+    text = "the storage of this node, A, is not the cluster's, B"
+    cluster = SingleNode()
+    cluster.members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
+    async with open_api(cluster=cluster, replaced={"health": Health({}, [restored])}) as api:
+        await api.services.health.look()
+        found = wrong(await (await administrator(api)).get())
+        assert text[1:] in found["Node node-2 can't use the cluster's storage"].text
+        assert "certificates lost: 1 (a/b)" in found["Storage was restored from a snapshot"].text
+        cluster.storage.trouble = WrongStorage(text)
+        found = wrong(await (await administrator(api)).get())
+        assert text[1:] in found["This node can't use the cluster's storage"].text
+
+
+async def test_it_shows_what_is_under_way_and_the_room_at_cas() -> None:
+    async with in_disorder() as api:
+        page = await (await administrator(api)).get()
+        happening = page.id("happening")
+        assert len(happening.all("ol", class_="steps")) == 3
+        assert happening.all("li", class_="now")[0].text == "validated (in progress)"
+        assert "0 of 300 new orders left, one more available in" in page.id("room").text
+        ((id, operation),) = api.world.state.operations.items()
+        for kind in OperationKind:
+            api.world.state.operations.put(id, attrs.evolve(operation, kind=kind))
+            page = await (await administrator(api)).get()
+            assert f"{kind.capitalize()} 60 certificates" in page.id("happening").text
+
+
+async def test_an_owner_sees_nothing_of_others() -> None:
+    async with in_disorder() as api:
+        alice = await owner(api, Scope.READ, username="team03")
+        page, told = await alice.get(), await alice.json()
+        for text in (page.body, told.body):
+            assert "team03" in text
+            assert not any(f"team{number:02}" in text for number in range(20) if number != 3)
+        titles = set(wrong(page))
+        assert "Issuer test is unavailable" in titles
+        assert not {"The new config.yml can't be applied", "The cleanup worker is failing on node-1"} & titles
+        assert not page.has_form("certificate-renew")
+        assert told.json["operations"] == []
+        assert told.json["passes"] == []
+        others = {one.domain for _, one in api.world.state.certificates.items() if one.owner != "team03"}
+        assert not [domain for domain in others if domain in page.body or domain in told.body]
+
+
+async def test_the_public_sees_all_and_has_no_buttons() -> None:
+    async with in_disorder() as api:
+        public(api.services.settings)
+        page = await Browser(api).get()
+        assert "alerts need attention" in page.id("summary").text
+        assert page.root.all("form", method="post") == []
+        assert "The new config.yml can't be applied" not in wrong(page)
+
+
+async def test_whoever_has_no_certificates_is_told_what_to_do_first() -> None:
+    async with open_api() as api:
+        admin = await (await administrator(api)).get()
+        assert admin.id("first").one("a")["href"] == "certificate-request"
+        reader = await (await owner(api, Scope.READ)).get()
+        assert not reader.id("first").all("a")
+        assert "Ask an administrator" in reader.id("first").text
+
+
+async def test_the_page_stays_light_in_the_worst_case_and_says_the_same_to_programs() -> None:
+    async with in_disorder(1000) as api:
+        admin = await administrator(api)
+        page, told = await admin.get(), (await admin.json()).json
+        assert len(page.body) < HEAVIEST
+        assert told["in_order"] is False
+        assert told["total"] == 1000
+        assert told["cluster"] == {
+            "leader": "alone",
+            "why_not": "",
+            "term": 0,
+            "since": "",
+            "votes": 1,
+            "there": 1,
+            "needed": 1,
+            "members": [
+                {
+                    "name": "alone",
+                    "state": "alive",
+                    "voter": True,
+                    "leads": True,
+                    "configuration": "",
+                    "facts": {"name": "alone", "state": "ACTIVE"},
+                }
+            ],
+        }
+        assert told["wrong"][0]["condition"]["code"] == "expired"
+        assert len(told["upcoming"]) == 12
+
+
+async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
+    async with open_api() as api:
+        api.world.findings.note("test", None, from_before=2, new_ca_since=NOW)
+        page = await (await administrator(api)).get()
+        assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
+        assert "If the previous CA was a staging or test CA, replace" in page.text

@@ -1,0 +1,117 @@
+from __future__ import annotations
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+
+from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.titles import of_certificate
+from acme_manager.domain.token import Scope
+from tests.unit.api.world import Api, open_api
+from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import ALICE, wish
+from tests.unit.web.browser import Browser, Page, administrator, owner
+
+
+def stock(api: Api) -> None:
+    for one in (
+        certificate("wiki.staging.example", labels="team=web"),
+        certificate("grafana.example", "bob"),
+        certificate("old.example", san="grafana-old.example", age=100),
+        certificate("shop.example", name="grafana"),
+    ):
+        api.world.state.publish(one)
+    installed = Installed(issuer="le", domain="wiki.staging.example", fingerprint="x")
+    api.services.reports.take("alice", Report(host="lb-7", version="1", certificates=(installed,)))
+    api.services.reports.take("bob", Report(host="backup-3", version="1", certificates=()))
+    api.token(Scope.READ, username="alice", purpose="Ben, deployment")
+
+
+def hits(page: Page) -> dict[str, list[str]]:
+    sections = page.id("hits").all("section")
+    return {one.one("h2").text: [link.text for link in one.all("a", class_="hit")] for one in sections}
+
+
+@pytest.mark.parametrize(
+    ("typed", "kind", "first"),
+    [
+        ("wiki stag", "Certificates", "wiki.staging.example"),
+        ("GRAFANA", "Certificates", "grafana"),
+        ("grafna", "Certificates", "grafana"),
+        ("garfana", "Certificates", "grafana"),
+        ("shpo", "Certificates", "grafana"),
+        ("wikki stging", "Certificates", "wiki.staging.example"),
+        ("lb-7", "Hosts", "lb-7 alice"),
+        ("bakcup-3", "Hosts", "backup-3 bob"),
+        ("alice", "Owners", "alice"),
+        ("test", "Issuers", "test"),
+        ("audit", "Pages", "Audit log"),
+        ("who did what", "Pages", "Audit log"),
+        ("new token", "Pages", "New token"),
+        ("ben", "Tokens", "Ben, deployment"),
+        ("certifcates", "Pages", "Certificates"),
+    ],
+)
+async def test_anything_is_found_by_a_few_words_also_mistyped(typed: str, kind: str, first: str) -> None:
+    async with open_api() as api:
+        stock(api)
+        admin = await administrator(api)
+        page = await admin.get(f"find?q={typed}")
+        found = hits(page)
+        assert found[kind][0].startswith(first)
+        link = next(one["href"] for one in page.id("hits").all("a", class_="hit") if one.text == found[kind][0])
+        assert (await admin.get(link)).status == 200
+
+
+async def test_what_was_probably_meant_is_said() -> None:
+    async with open_api() as api:
+        stock(api)
+        admin = await administrator(api)
+        assert "Showing results for “grafana”" in (page := await admin.get("find?q=grafna")).text
+        assert [len(one) for one in hits(page).values()] == [3]
+        assert "Showing results for" not in (await admin.get("find?q=grafana")).text
+        assert "Nothing matches “zzzzz”" in (await admin.get("find?q=zzzzz")).text
+        assert hits(await admin.get("find")) == {}
+        assert (await admin.json("find?q=grafna")).json["meant"] == "grafana"
+
+
+async def test_the_first_of_many_lead_to_all() -> None:
+    async with open_api() as api:
+        for number in range(20):
+            api.world.state.publish(certificate(f"{number:02}.web.example"))
+        admin = await administrator(api)
+        page = await admin.get("find?q=web")
+        *first, last = hits(page)["Certificates"]
+        assert (len(first), last) == (8, "All 20 certificates")
+        assert first[0].startswith("00.web.example")
+
+
+async def test_names_with_a_number_come_before_serial_numbers_with_it() -> None:
+    async with open_api() as api:
+        for number in range(10):
+            api.world.state.publish(certificate(f"{number}.example", serial=f"a0012{number}"))
+        api.world.state.publish(certificate("www-0012.example"))
+        admin = await administrator(api)
+        assert hits(await admin.get("find?q=0012"))["Certificates"][0].startswith("www-0012.example")
+
+
+async def test_nobody_finds_or_is_offered_what_they_may_not_see() -> None:
+    async with open_api() as api:
+        stock(api)
+        alice = await owner(api, Scope.READ)
+        for typed in ("bob", "backup-3", "bakcup-3", "new token", "tokens", "operations"):
+            assert hits(await alice.get(f"find?q={typed}")) == {}, typed
+        found = hits(await alice.get("find?q=grafna"))
+        assert {kind: [text.split()[0] for text in texts] for kind, texts in found.items()} == {
+            "Certificates": ["grafana", "old.example"]
+        }
+        assert (await Browser(api).get("find?q=wiki")).goes_to == "login?next=find%3Fq%3Dwiki"
+
+
+async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() -> None:
+    async with open_api() as api:
+        made = await api.world.certificates.request(ALICE, wish())
+        shown = x509.load_pem_x509_certificate(made.cert.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
+        admin = await administrator(api)
+        assert shown in (await admin.get(of_certificate(made.certificate))).text
+        assert hits(await admin.get(f"find?q={shown}")) == {"Certificates": ["example.com alice Issued"]}
