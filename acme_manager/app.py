@@ -36,7 +36,8 @@ from acme_manager.issuance.account_store import AccountPlace
 from acme_manager.issuance.issuer import open_issuer
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.ports import Issuer, Solver
+from acme_manager.ports.challenges import Solver
+from acme_manager.ports.issuance import Issuer
 from acme_manager.ring.fencing import StoredFence
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.settings import addresses_here, find_address, keyring

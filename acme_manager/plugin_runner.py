@@ -21,7 +21,7 @@ from prometheus_client import CollectorRegistry, Counter, Histogram
 from acme_manager.config.model import Plugin
 from acme_manager.config.schema import misspelt
 from acme_manager.errors import AcmeManagerError
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.sandbox.masking import Mask
 from acme_manager.sandbox.program import Program, ProgramRefused
 from acme_manager.sandbox.run import STDERR_KEPT, Completed, OutputTooLarge, refusal, run_confined

@@ -19,7 +19,9 @@ from acme_manager.acme_server.records import AccountStatus, AcmeAccount
 from acme_manager.domain.throttle import household
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
-from acme_manager.ports import Clock, SharedMap, Storage
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
+from acme_manager.ports.storage import Storage
 from acme_manager.services.state.state import State
 from acme_manager.services.state.tables import Entries, Index
 from acme_manager.storage import keys

@@ -29,7 +29,7 @@ from acme_manager.domain.names import Identifier, names_at_once
 from acme_manager.domain.renewal_plan import client_due, life_of
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import CertificateNotFound, Outdated, Unavailable
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.fetches import Fetches
 from acme_manager.services.state.state import State
 from acme_manager.services.state.tables import Index

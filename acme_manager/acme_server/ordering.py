@@ -48,7 +48,7 @@ from acme_manager.errors import (
 )
 from acme_manager.observability.metrics import PREFIX as METRIC
 from acme_manager.observability.metrics import from_zero
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.preflight.dns import judge_caa
 from acme_manager.services.wiring import Services
 from acme_manager.util.concurrency import background

@@ -17,7 +17,8 @@ from acme_manager.acme_server.records import AcmeOrder, OrderStatus, order_of
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import Unavailable
-from acme_manager.ports import Clock, RingPort
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import RingPort
 from acme_manager.services.state.state import State
 from acme_manager.services.state.tables import Entries, Fact, Index, SharedTable
 from acme_manager.util.concurrency import Waits, arrives

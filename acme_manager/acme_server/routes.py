@@ -42,7 +42,7 @@ from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.renewal_plan import NOTHING_KNOWN, RenewalPlan, RenewalState
 from acme_manager.domain.times import from_milliseconds, rfc3339
 from acme_manager.errors import CertificateNotFound
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.activity.fetches import program_of
 from acme_manager.util.concurrency import arrives
 

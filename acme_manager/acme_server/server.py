@@ -40,7 +40,10 @@ from acme_manager.domain.request import Reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AcmeManagerError, InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.net.tls_files import load_pem
-from acme_manager.ports import Clock, RingPort, Storage
+from acme_manager.observability.deduplication import Told
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import RingPort
+from acme_manager.ports.storage import Storage
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.server_certificate import OwnCertificate
 from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion, RevokedSerials, facts_of
@@ -49,7 +52,6 @@ from acme_manager.services.state.state import State
 from acme_manager.services.wiring import Services
 from acme_manager.storage import keys
 from acme_manager.storage.records import in_time, read_or_make
-from acme_manager.util.backoff import Told
 
 _log = structlog.get_logger(__name__)
 

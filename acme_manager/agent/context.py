@@ -11,7 +11,7 @@ from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.metrics import ClientMetrics
 from acme_manager.agent.server.client import Manager
 from acme_manager.agent.state.state_file import StateFile
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 
 
 class Tools(msgspec.Struct, frozen=True):

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPub
 from acme_manager.agent.server.client import Manager, ManagerRefused, ManagerUnavailable
 from acme_manager.domain.crl_bundle import Crl, CrlSigner, parse_crl_bundle
 from acme_manager.domain.times import span
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 
 _log = structlog.get_logger(__name__)
 

@@ -31,7 +31,7 @@ from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.observability.metrics import PREFIX
 from acme_manager.plugin_runner import PluginMetrics
 from acme_manager.storage.metrics import StorageMetrics
-from acme_manager.util.concurrency import open_listeners
+from acme_manager.util.sockets import open_listeners
 
 FULL, PULL = 1, 2
 _DAY = 86400.0

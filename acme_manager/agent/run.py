@@ -57,7 +57,7 @@ from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls import state_of_trust
 from acme_manager.observability.recent_warnings import memory
 from acme_manager.plugin_runner import PluginRunner
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import in_folder, together
 

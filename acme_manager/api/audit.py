@@ -17,9 +17,9 @@ from acme_manager.api.listing import whole_number
 from acme_manager.api.openapi import API_KEY, BEARER, Csv, Lines, describe
 from acme_manager.api.request import current_request, services
 from acme_manager.api.responses import answer, filled
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.audit import AuditRecord, AuditSearch, ChainBreak, entry_to_json
 from acme_manager.domain.bulk_operation import instant_of
-from acme_manager.domain.certificate import EVERYTHING, Access
 from acme_manager.domain.csv_text import csv_cell, csv_lines
 from acme_manager.domain.go_json import encode
 from acme_manager.domain.times import from_milliseconds

@@ -36,7 +36,7 @@ from acme_manager.api.tls import Tls
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import ConfigInvalid, InvalidRequest, NotAuthenticated, NotLeader, OutcomeUnknown, Unavailable
 from acme_manager.net.errors import causes, distrust
-from acme_manager.ports import Cluster
+from acme_manager.ports.cluster import Cluster
 from acme_manager.services.health.readiness import Findings
 from acme_manager.util.concurrency import aside, background
 

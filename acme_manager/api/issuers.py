@@ -14,12 +14,12 @@ from acme_manager.api.openapi import API_KEY, BEARER, File, Nothing, describe
 from acme_manager.api.request import is_browser, lead_to, services
 from acme_manager.api.responses import answer, filled
 from acme_manager.config.model import IssuerConfig
-from acme_manager.domain.certificate import EVERYTHING
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.rate_limits import LimitKind
 from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Token
-from acme_manager.ports import IssuerFacts, Trust
+from acme_manager.ports.issuance import IssuerFacts, Trust
 from acme_manager.services.limits.budgets import IssuerBudget, report
 from acme_manager.services.limits.rate_limits import Usage
 from acme_manager.util.concurrency import together

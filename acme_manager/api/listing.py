@@ -15,7 +15,8 @@ from werkzeug.datastructures import MultiDict
 
 from acme_manager.api.request import services
 from acme_manager.config.readers import truth
-from acme_manager.domain.certificate import Access, Certificate, CertificateId, Use, compared_name, used_in
+from acme_manager.domain.access import Access, compared_name
+from acme_manager.domain.certificate import Certificate, CertificateId, Use, used_in
 from acme_manager.domain.go_json import Line
 from acme_manager.domain.labels import has_labels, parse_labels, wanted_labels
 from acme_manager.domain.names import as_stored, bare_name, searchable

@@ -18,7 +18,7 @@ from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.domain.throttle import address_in
 from acme_manager.domain.token import split_bearer
 from acme_manager.errors import ApprovalPending, NotAuthenticated
-from acme_manager.ports import Cluster
+from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.wiring import Services
 

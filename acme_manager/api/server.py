@@ -35,7 +35,8 @@ from acme_manager.config.model import Flags
 from acme_manager.errors import wrong_flag
 from acme_manager.net.proxy_config import is_loopback
 from acme_manager.ring.settings import RingSettings, keyring
-from acme_manager.util.concurrency import lone_error, open_listeners
+from acme_manager.util.concurrency import lone_error
+from acme_manager.util.sockets import open_listeners
 from acme_manager.util.systemd import how_to_apply
 
 # The PROXY protocol: what a proxy that passes connections on as they are says first, namely who the client is.

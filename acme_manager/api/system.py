@@ -20,7 +20,8 @@ from acme_manager.api.openapi import API_KEY, BEARER, Text, describe, document
 from acme_manager.api.problem_kinds import ALL_KINDS
 from acme_manager.api.request import current_request, services
 from acme_manager.api.responses import answer, filled, in_parts
-from acme_manager.domain.certificate import EVERYTHING, CertificateId
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.alerts.system import troubles

@@ -18,11 +18,11 @@ from acme_manager.api.tls import Tls
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.domain.certificate import API, CertificateParams, StoredCertificate
 from acme_manager.domain.names import IdentifierType, parse_identifier
-from acme_manager.ports import Cluster
-from acme_manager.services.activity.fetches import PlainHttp
+from acme_manager.ports.cluster import Cluster
+from acme_manager.services.activity.plain_http import PlainHttp
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.server_certificate import OwnCertificate
-from acme_manager.services.health.monitors import ExpiryWatch, Shown
+from acme_manager.services.health.file_expiry import ExpiryWatch, Shown
 from acme_manager.services.health.readiness import Findings
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.settings import Follower, Settings

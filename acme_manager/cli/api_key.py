@@ -17,13 +17,14 @@ from acme_manager.cli.goflags import read_or_exit, split_arguments
 from acme_manager.cli.prompts import NewKeyFlags, handing_out, talk
 from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
+from acme_manager.config.key_rotation import Replaced, ended, with_replacement
 from acme_manager.config.load import load
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain import formats
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import other_members
-from acme_manager.services.runtime.settings import NAMELESS, Replaced, ReplacedKeys, ended, with_replacement
+from acme_manager.services.access.api_keys import NAMELESS, ReplacedKeys
 from acme_manager.setup.files import write
 from acme_manager.setup.yaml_text import with_item
 from acme_manager.util.clock import SystemClock

@@ -19,7 +19,7 @@ from acme_manager.cli.storage_status import StatusFlags, as_json, as_text
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import Complaint, ConfigInvalid, Conflict, InvalidRequest, NotFound
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import name_of, with_members
 from acme_manager.services.audit.outbox import HostCommand, leave, noted, outbox_journal
 from acme_manager.services.private_ca.builtin_ca import request_intermediate, use_intermediate

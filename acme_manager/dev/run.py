@@ -38,7 +38,7 @@ from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import EmbeddedStorageFailed
 from acme_manager.observability import logs
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.folder import DataMarker, StorageFolder, open_storage_folder
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics

@@ -28,7 +28,8 @@ import trio
 from dns.rdatatype import NS, SOA, TXT, A
 
 from acme_manager.dev.folder import HOST, DevFailed, free_port
-from acme_manager.util.concurrency import background, exactly
+from acme_manager.util.concurrency import background
+from acme_manager.util.sockets import exactly
 
 _TTL = 1  # seconds; nothing should be cached, as it may change at any moment
 _EDNS_PAYLOAD = 1232

@@ -14,7 +14,7 @@ import msgspec
 from acme_manager.domain.encoding import b64
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge, Trace
+from acme_manager.ports.challenges import Challenge, Trace
 
 CHALLENGE_TYPE = "dns-01"
 ACCOUNT_TYPE = "dns-account-01"  # draft-ietf-acme-dns-account-label

@@ -13,8 +13,8 @@ from acme_manager.dns.challenge import split_method, within
 from acme_manager.domain.confusables import did_you_mean_domain
 from acme_manager.domain.patterns import outside
 from acme_manager.errors import DnsFailed, Unavailable
-from acme_manager.ports import Storage
-from acme_manager.util.concurrency import ExpiringCache
+from acme_manager.ports.storage import Storage
+from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.files import read_value
 
 _MEMORY = 5.0  # seconds; one read from Vault serves all records of an order, and of concurrent orders

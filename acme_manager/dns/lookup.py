@@ -37,7 +37,8 @@ from acme_manager.dns.wire import (
     zone_of,
 )
 from acme_manager.errors import DnsFailed
-from acme_manager.util.concurrency import ExpiringCache, together
+from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 

@@ -19,7 +19,8 @@ from acme_manager.dns.wire import txt_values
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.request import listed
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge, Clock, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import together
 
 _LABEL = "_validation-persist"

@@ -23,7 +23,8 @@ from acme_manager.dns.wire import UNSEEN, Server
 from acme_manager.domain.names import Identifier, missing_domain, parse_identifier
 from acme_manager.domain.request import Finding, merged
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge, IssuerFacts
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.util.concurrency import together
 
 _AT_ONCE = 16

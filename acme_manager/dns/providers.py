@@ -19,7 +19,7 @@ from acme_manager.config.model import Config
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.propagation import Timing
 from acme_manager.errors import Complaint, ConfigInvalid
-from acme_manager.ports import DnsProvider
+from acme_manager.ports.challenges import DnsProvider
 from acme_manager.shipped_plugin import WEB
 from acme_manager.util.files import read_value
 

@@ -38,8 +38,9 @@ from acme_manager.dns.wire import KeptStreams, Server, Talk, referral, zone_of
 from acme_manager.domain.encoding import from_base64
 from acme_manager.errors import DnsFailed
 from acme_manager.net.errors import reason
+from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import ExpiringCache, exactly
+from acme_manager.util.sockets import exactly
 
 ALGORITHMS = {
     HMAC_SHA1: "sha1",

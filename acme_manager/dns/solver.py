@@ -34,7 +34,8 @@ from acme_manager.dns.writer import AT_ONCE, LONGEST_ORDER, DnsPace, RecordHolds
 from acme_manager.domain.names import missing_domain
 from acme_manager.errors import Complaint, ConfigInvalid, DnsFailed, Rejected
 from acme_manager.observability.metrics import from_zero
-from acme_manager.ports import Challenge, Clock, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import Bell, background, together
 
 _log = structlog.get_logger(__name__)

@@ -40,7 +40,8 @@ from dns.rrset import RRset
 from acme_manager.config.address import join_host_port
 from acme_manager.dns.challenge import ServerAnswer, within
 from acme_manager.errors import DnsFailed
-from acme_manager.util.concurrency import ExpiringCache, Turn
+from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.concurrency import Turn
 
 _VALUES_SHOWN = 3
 _INTERCEPTED = "but not authoritatively: a DNS cache answers in its place"

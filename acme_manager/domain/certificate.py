@@ -10,7 +10,7 @@ import enum
 import functools
 import hashlib
 import json
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from sys import intern
 from typing import Annotated, Any, TypeAlias
 
@@ -19,11 +19,9 @@ import msgspec
 from msgspec.structs import fields, force_setattr, replace
 
 from acme_manager.domain.http_challenge import stored_name
-from acme_manager.domain.names import Identifier, bare_name, bare_names, is_plain, parse_identifier, parse_san
-from acme_manager.domain.patterns import ending_of, matches, outside
+from acme_manager.domain.names import Identifier, bare_name, bare_names, parse_identifier, parse_san
 from acme_manager.domain.sanitize import csr_as_sent, holds_private_key, without_private_keys
 from acme_manager.domain.sizes import CSR, LABELS, NAMES, NAMES_TEXT, text
-from acme_manager.errors import InvalidRequest
 
 # The name of the owner of this server's own certificates belongs to nobody else. Earlier releases gave tokens that
 # name. These go on working, but for them, the server's own certificates don't exist.
@@ -432,80 +430,3 @@ def digest_of(certificates: Iterable[Certificate]) -> str:
     So an agent can say what it has seen, and learn when that is out of date.
     """
     return digest_text(sum(map(weight, certificates)))
-
-
-_MOST_VERDICTS = 20_000  # kept for each list of patterns
-
-
-@functools.lru_cache(maxsize=256)
-def _verdicts(patterns: tuple[str, ...]) -> Callable[[str, str], bool]:
-    """Return whether patterns cover all names of a certificate, by its `domain` and `san`.
-
-    That is remembered, as lists are looked through often.
-    """
-
-    @functools.lru_cache(_MOST_VERDICTS)
-    def covered(domain: str, san: str) -> bool:
-        try:
-            values = [one.value for one in (parse_identifier(domain), *parse_san(san))]
-        except InvalidRequest:  # written by another program: nothing covers names that can't be read
-            values = [""]
-        return not outside(values, patterns)
-
-    return covered
-
-
-@attrs.frozen
-class Access:
-    """An owner's certificates, or (None) those of all owners. With patterns, only those which they cover entirely.
-
-    This server's own certificates are included only if `own` is set. With `keys`, it includes exactly the certificates
-    that have these, whatever their names are by now.
-    """
-
-    owner: str | None = None
-    domains: tuple[str, ...] = ()  # each of the certificate's names must match one
-    issuers: tuple[str, ...] = ()
-    own: bool = False
-    keys: tuple[str, ...] = ()
-    _names: Callable[[str, str], bool] = attrs.field(
-        default=attrs.Factory(lambda self: _verdicts(self.domains), takes_self=True), init=False, eq=False, repr=False
-    )
-
-    @property
-    def limited(self) -> bool:
-        """Whether it may not include everything that its owner has."""
-        return bool(self.domains or self.issuers or self.keys) or self._without_own
-
-    @property
-    def _without_own(self) -> bool:
-        return self.owner == OWNER and not self.own
-
-    @property
-    def endings(self) -> Collection[str]:
-        """What the main names that it covers end with: one of these, of which one may be empty. Not for `keys`."""
-        return set(map(ending_of, self.domains)) or {""}
-
-    def covers(self, certificate: Certificate) -> bool:
-        """Return whether it includes a certificate."""
-        if self.keys:
-            return certificate.key in self.keys
-        return (
-            (self.owner is None or certificate.owner == self.owner)
-            and (not self.issuers or matches(certificate.issuer, self.issuers))
-            and (not self.domains or self._names(certificate.domain, certificate.san))
-            and not (self._without_own and is_own(certificate))
-        )
-
-
-EVERYTHING = Access()
-
-
-def compared_name(certificate: Certificate) -> str:
-    """Return the main name as it is compared with patterns; empty if it can't be read."""
-    if is_plain(certificate.domain):
-        return certificate.domain.lower()
-    try:
-        return parse_identifier(certificate.domain).value.lower()
-    except InvalidRequest:
-        return ""

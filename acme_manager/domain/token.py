@@ -18,7 +18,8 @@ from typing import Any
 
 import attrs
 
-from acme_manager.domain.certificate import NOBODY, Access
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import NOBODY
 from acme_manager.domain.encoding import b64
 from acme_manager.domain.sanitize import unwrapped
 from acme_manager.domain.times import (

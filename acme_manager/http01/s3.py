@@ -22,7 +22,7 @@ from acme_manager.errors import ChallengeFailed
 from acme_manager.http01.store import WELL_KNOWN, Store
 from acme_manager.net.pool import Connections
 from acme_manager.net.tls import FollowedTrust, client_tls
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.util.files import read_value
 
 _PATIENCE = 10.0  # seconds to connect, and for each read and write

@@ -13,7 +13,7 @@ import trio
 from typing_extensions import override
 
 from acme_manager.errors import ChallengeFailed
-from acme_manager.ports import Challenge, Solver, Trace
+from acme_manager.ports.challenges import Challenge, Solver, Trace
 from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)

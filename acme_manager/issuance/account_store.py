@@ -18,7 +18,7 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
 from acme_manager.errors import StaleVersion, StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.util.files import read_text, replace_text
 
 _KEPT = ("status", "contact", "termsOfServiceAgreed", "orders")

@@ -15,7 +15,7 @@ from acme_manager.domain.rate_limits import FEW_ORDERS, MOST_ORDERS
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, Unavailable
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.rate_limiter import OrdersAtOnce
-from acme_manager.ports import Issuer, Trust
+from acme_manager.ports.issuance import Issuer, Trust
 
 
 class PacedIssuer(Issuer):

@@ -23,7 +23,7 @@ from acme_manager.domain.keys import read_csr
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.domain.sizes import shortened_but_links
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, Problem
-from acme_manager.ports import RenewalInfo
+from acme_manager.ports.issuance import RenewalInfo
 
 _DEEPEST = 3
 _MOST = 100

@@ -33,7 +33,9 @@ from acme_manager.issuance.jws import Account, AccountKey
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.steps import OrderSteps
 from acme_manager.issuance.transport import VARIABLES, is_root, open_transport
-from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
 from acme_manager.util.concurrency import together
 
 T = TypeVar("T")

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from cryptography import x509
 
-from acme_manager.ports import Trust
+from acme_manager.ports.issuance import Trust
 
 
 class Engine(Protocol):

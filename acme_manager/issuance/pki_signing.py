@@ -21,7 +21,8 @@ from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.validation import check_csr_for_private_ca, validate_certificate
 from acme_manager.errors import AccountRefused, CertificateRejected, IssuanceFailed, PrivateCaFault, PrivateCaRefused
 from acme_manager.issuance.pki_engine import Engine
-from acme_manager.ports import Clock, OrderRequest
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import OrderRequest
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)

@@ -54,7 +54,9 @@ from acme_manager.issuance.documents import (
 )
 from acme_manager.issuance.jws import Account
 from acme_manager.issuance.transport import CaResponse
-from acme_manager.ports import Challenge, Clock, IssuedChain, OrderRequest
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import IssuedChain, OrderRequest
 from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)

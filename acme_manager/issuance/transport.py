@@ -32,7 +32,7 @@ from acme_manager.net.pool import Connections, body_of, new_request, parse_url
 from acme_manager.net.proxy_config import ProxyUnusable, is_loopback
 from acme_manager.net.tls import FollowedTrust, alike, client_tls
 from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import Turn
 
 _log = structlog.get_logger(__name__)

@@ -21,7 +21,9 @@ from acme_manager.issuance.base import PacedIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.pki_engine import Engine, PrivateCa, format_serial
 from acme_manager.issuance.pki_signing import PkiSigner
-from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo, Trust
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, RenewalInfo, Trust
 
 
 class PkiIssuer(PacedIssuer):

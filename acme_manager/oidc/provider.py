@@ -38,7 +38,7 @@ from acme_manager.oidc.id_token import (
     read_metadata,
     signed_claims,
 )
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 
 _log = structlog.get_logger(__name__)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import httpx
 
 from acme_manager.config.ui import OidcConfig
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 
 if TYPE_CHECKING:
     from acme_manager.oidc.provider import OpenIdProvider

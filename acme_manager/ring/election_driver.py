@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.errors import NotLeader, StorageUnavailable, Unavailable, WrongStorage
+from acme_manager.observability.deduplication import Told
 from acme_manager.ring.election import messages as ballots
 from acme_manager.ring.election.fence import Candidate, Fence
 from acme_manager.ring.election.leadership import HANDING_OVER, Leadership
@@ -26,7 +27,6 @@ from acme_manager.ring.election.messages import (
     WriteFence,
     Written,
 )
-from acme_manager.util.backoff import Told
 from acme_manager.util.concurrency import Alarm
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import structlog
 import trio
 
 from acme_manager.errors import StaleVersion, Unavailable
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.ring.election.fence import Fence, fence_from_json, fence_to_json
 from acme_manager.ring.election.leases import LeaseConfig
 from acme_manager.ring.election.messages import Written

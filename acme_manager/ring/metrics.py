@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from acme_manager.observability.metrics import PREFIX
-from acme_manager.ports import Cluster
+from acme_manager.ports.cluster import Cluster
 
 _RING = "acme-manager"  # the value of the label `name`
 _LEADER, _FOLLOWER, _UNKNOWN = 1, 2, 0

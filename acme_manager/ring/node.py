@@ -33,7 +33,8 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.ports import Clock, Cluster
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import Cluster
 from acme_manager.ring import directory
 from acme_manager.ring.belonging import Belonging, Resolve, Search
 from acme_manager.ring.directory import Directory, shown

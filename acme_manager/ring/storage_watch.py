@@ -21,13 +21,13 @@ from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.errors import Conflict, StorageDenied, StorageUnavailable, Unavailable, WrongStorage
+from acme_manager.observability.deduplication import Told
 from acme_manager.ring.directory import key_of
 from acme_manager.ring.election.fence import Fence
 from acme_manager.ring.election.messages import Written
 from acme_manager.ring.fencing import StoredFence
 from acme_manager.ring.identity import Mark, Standing, StorageIdentity, StorageView, mark_from_json, mark_to_json
 from acme_manager.ring.types import MemberStatus
-from acme_manager.util.backoff import Told
 from acme_manager.util.concurrency import Bell, ending_after
 
 if TYPE_CHECKING:

@@ -37,7 +37,8 @@ from acme_manager.ring.types import (
     StrangerMet,
     TellByStream,
 )
-from acme_manager.util.concurrency import Alarm, ExpiringCache
+from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.concurrency import Alarm
 
 if TYPE_CHECKING:
     from acme_manager.ring.node import Ring

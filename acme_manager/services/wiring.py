@@ -9,39 +9,50 @@ import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.build import AgentPackages
-from acme_manager.ports import Clock, Cluster, RingPort, Storage
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import Cluster, RingPort
+from acme_manager.ports.storage import Storage
 from acme_manager.services.access.host_access import HostAccess
 from acme_manager.services.access.wiring import AccessServices, make_access
 from acme_manager.services.activity.wiring import ActivityServices, make_activity
-from acme_manager.services.alerts.alerts import ProblemServices, make_problems
-from acme_manager.services.audit.log import Audit, make_audit
+from acme_manager.services.alerts.wiring import ProblemServices, make_problems
+from acme_manager.services.audit.log import Audit
+from acme_manager.services.audit.wiring import make_audit
 from acme_manager.services.bulk_operations.actions import Operations, QuickChanges
 from acme_manager.services.bulk_operations.key_compromise import Emergencies
-from acme_manager.services.bulk_operations.runs import make_operations
+from acme_manager.services.bulk_operations.wiring import make_operations
 from acme_manager.services.catalogue.compliance import Witness
-from acme_manager.services.catalogue.hosts import CatalogueServices, make_catalogue
-from acme_manager.services.certificates.cleanup import Cleanup, make_cleanup
-from acme_manager.services.certificates.wiring import CertificateServices, make_certificates, make_revocations
-from acme_manager.services.dane.tlsa_monitor import TlsaMonitor, make_tlsa_monitor
-from acme_manager.services.health.checks import HealthServices, make_health
+from acme_manager.services.catalogue.wiring import CatalogueServices, make_catalogue
+from acme_manager.services.certificates.cleanup import Cleanup
+from acme_manager.services.certificates.wiring import (
+    CertificateServices,
+    make_certificates,
+    make_cleanup,
+    make_revocations,
+)
+from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.services.dane.wiring import make_tlsa_monitor
 from acme_manager.services.health.readiness import Check, Dependencies, LatestDenial
+from acme_manager.services.health.wiring import HealthServices, make_health
 from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.issuers.solvers import HttpChallenges
 from acme_manager.services.leader.differences import Resync
-from acme_manager.services.leader.reconciler import LeaderParts, make_leader_parts
-from acme_manager.services.limits.rate_limits import LimitServices, make_limits
-from acme_manager.services.notifications.dispatcher import make_notifications
+from acme_manager.services.leader.wiring import LeaderParts, make_leader_parts
+from acme_manager.services.limits.wiring import LimitServices, make_limits
 from acme_manager.services.notifications.notifier import Notifier
-from acme_manager.services.orders.issuing import make_issuing
-from acme_manager.services.preflight.check import Preflight, make_preflight
+from acme_manager.services.notifications.wiring import make_notifications
+from acme_manager.services.orders.wiring import make_issuing
+from acme_manager.services.preflight.check import Preflight
+from acme_manager.services.preflight.wiring import make_preflight
 from acme_manager.services.private_ca.administration import PrivateCas
-from acme_manager.services.renewal.renewals import RenewalServices, make_renewals
+from acme_manager.services.renewal.wiring import RenewalServices, make_renewals
 from acme_manager.services.runtime.background_tasks import Duties, WorkerRuns
 from acme_manager.services.runtime.dependencies import Base, NodeContext
 from acme_manager.services.runtime.jobs import Jobs
 from acme_manager.services.runtime.settings import Settings
-from acme_manager.services.state.state import Start, State
+from acme_manager.services.state.startup import Start
+from acme_manager.services.state.state import State
 from acme_manager.storage.guarded import GuardedStorage
 
 

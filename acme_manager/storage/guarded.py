@@ -9,7 +9,8 @@ from typing import Any
 
 from typing_extensions import override
 
-from acme_manager.ports import Storage, StorageGuard, Versioned, VersionInfo
+from acme_manager.ports.cluster import StorageGuard
+from acme_manager.ports.storage import Storage, Versioned, VersionInfo
 
 
 class GuardedStorage(Storage):

@@ -13,7 +13,8 @@ import structlog
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
-from acme_manager.ports import Clock, Storage
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.storage import Storage
 from acme_manager.storage.keys import Kind
 from acme_manager.util.concurrency import ending_after, together
 

@@ -25,7 +25,7 @@ from acme_manager.domain.runbook import runbook
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
 from acme_manager.observability.metrics import from_zero
-from acme_manager.ports import Storage, Versioned, VersionInfo
+from acme_manager.ports.storage import Storage, Versioned, VersionInfo
 from acme_manager.storage.client import Answer, VaultClient
 from acme_manager.storage.errors import ErrorResponse, Need, in_our_words, is_limited, too_large, whose
 from acme_manager.storage.keys import (

@@ -1,10 +1,10 @@
-"""Helpers around Trio, used by the whole program: for structured concurrency, listeners, and findings that expire."""
+"""Trio helpers for structured concurrency, locking and cooperative scheduling."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Iterable, Iterator
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from errno import ETIMEDOUT
 from functools import partial
 from typing import Any, Generic, ParamSpec, Self, TypeVar
@@ -307,53 +307,3 @@ class Alarm:
     def moved(self) -> None:
         """Reread the deadline. Call this after every call to the core."""
         self._sleep.deadline = self._deadline()
-
-
-V = TypeVar("V")
-
-
-class ExpiringCache(Generic[V]):
-    """Recent findings, by name. Entries live for `seconds`; beyond `size` entries, the oldest are dropped first."""
-
-    def __init__(self, seconds: float, size: int) -> None:
-        self._seconds, self._size = seconds, size
-        self._entries: dict[str, tuple[float, V]] = {}
-
-    def get(self, key: str) -> V | None:
-        """Return the cached value, or None."""
-        entry = self._entries.get(key)
-        return entry[1] if entry and trio.current_time() < entry[0] else None
-
-    def put(self, key: str, value: V) -> None:
-        """Cache a value, and restart its lifetime."""
-        self._entries.pop(key, None)
-        while len(self._entries) >= self._size:
-            del self._entries[next(iter(self._entries))]
-        self._entries[key] = (trio.current_time() + self._seconds, value)
-
-    def forget(self, key: str) -> None:
-        """Drop an entry that turned out to be wrong."""
-        self._entries.pop(key, None)
-
-
-async def exactly(stream: trio.SocketStream, count: int) -> bytes:
-    """Receive so many bytes. Raises ConnectionResetError if the stream ends before."""
-    octets = bytearray()
-    while len(octets) < count:
-        more = await stream.receive_some(count - len(octets))
-        if not more:
-            raise ConnectionResetError("the remote host closed the connection without a response")
-        octets += more
-    return bytes(octets)
-
-
-async def open_listeners(host: str | None, port: int, backlog: int | None = None) -> list[trio.SocketListener]:
-    """Listen on an address; None means all of them. So does `::`, unless another program has the port of IPv4.
-
-    Raises OSError.
-    """
-    found = list(await trio.open_tcp_listeners(port, host=host, backlog=backlog))
-    if host == "::" and port:
-        with suppress(OSError):
-            found += await trio.open_tcp_listeners(port, host="0.0.0.0", backlog=backlog)  # noqa: S104 as asked for
-    return found

@@ -11,7 +11,8 @@ from quart import Blueprint, Response
 from acme_manager.acme_server.api import accounts_of, acme_key_of, approve, pending_accounts, refuse
 from acme_manager.acme_server.api import clear as clear_list
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.certificate import Access, Certificate
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.client_guides import acme_clients, example_name
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.token import Token, end_of

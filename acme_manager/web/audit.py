@@ -10,8 +10,9 @@ from quart import Blueprint, Response
 
 from acme_manager.api.audit import ExportFormat, asked_for, export, page_of
 from acme_manager.api.request import current_request, services
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.audit import EVENTS, SYSTEM, AuditRecord, AuditSearch
-from acme_manager.domain.certificate import EVERYTHING, CertificateId
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.titles import of_certificate
 from acme_manager.errors import InvalidRequest

@@ -17,8 +17,9 @@ from quart import Blueprint, Response
 
 from acme_manager.api.bulk_operations import begin_noted, label_noted, operation_record, transfer_noted
 from acme_manager.api.request import current_request, services
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.bulk_operation import Failure, OperationKind, OperationState, Selector, plain_serial
-from acme_manager.domain.certificate import EVERYTHING, Certificate, CertificateId
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import LabelParams, OperationParams, Reason, listed, parse_reason
 from acme_manager.domain.search import typed_serial
 from acme_manager.domain.times import rfc3339

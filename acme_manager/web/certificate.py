@@ -35,7 +35,7 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
 from acme_manager.services.catalogue.views import CatalogueEntry, Timeline
 from acme_manager.services.certificates.versions import CertificateVersion, distinct

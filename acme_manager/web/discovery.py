@@ -11,7 +11,8 @@ from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, services
 from acme_manager.api.responses import answer_list
-from acme_manager.domain.certificate import Access, Certificate, CertificateId
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.discovery import WEB_UI, Verdict, findings_in
 from acme_manager.domain.keys import key_type_for

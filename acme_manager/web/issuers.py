@@ -14,7 +14,7 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.http_challenge import display_name
 from acme_manager.domain.names import searchable
 from acme_manager.domain.search import fits, words_in
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.web.page import page_or_json
 from acme_manager.web.viewer import find_viewer

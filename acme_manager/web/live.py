@@ -14,7 +14,7 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.certificate import Access
+from acme_manager.domain.access import Access
 from acme_manager.errors import Unavailable
 from acme_manager.services.activity.signals import TOPICS, Notices, Signals
 from acme_manager.web.viewer import find_viewer

@@ -15,7 +15,8 @@ from quart import Blueprint, Response
 from acme_manager.api.request import current_request, services
 from acme_manager.api.tokens import created_by, note_revoked, note_token, without_hash
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import Access, Certificate, CertificateId
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.names import searchable
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.search import Words, fits, words_in

@@ -10,7 +10,8 @@ from quart import g
 
 from acme_manager.api.auth import bearer_of, check_api_key, refuse_report_only, sends_token
 from acme_manager.api.request import current_request, services
-from acme_manager.domain.certificate import EVERYTHING, NOBODY, Access, CertificateId
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import NOBODY, CertificateId
 from acme_manager.domain.session import Proof, Session
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AdministratorsOnly, CertificateNotFound, MissingScope, NotAuthenticated, ReadOnly

@@ -17,21 +17,15 @@ import structlog
 import trio
 from prometheus_client import CollectorRegistry, Gauge
 
+from acme_manager.config.key_rotation import newest_of
 from acme_manager.config.model import Config
 from acme_manager.errors import AcmeManagerError, Complaint, ConfigInvalid
 from acme_manager.observability.metrics import ExactCounter
 from acme_manager.observability.recent_warnings import memory
+from acme_manager.services.access.api_keys import KnownReplacements, ReplacedKeys
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.settings import (
-    Follower,
-    KnownReplacements,
-    Reconfigurable,
-    ReplacedKeys,
-    Settings,
-    newest_of,
-    reconfigure,
-)
+from acme_manager.services.runtime.settings import Follower, Reconfigurable, Settings, reconfigure
 from acme_manager.storage.vault import VaultStorage
 from acme_manager.util.concurrency import Bell
 

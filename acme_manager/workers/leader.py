@@ -11,8 +11,9 @@ import structlog
 import trio
 
 from acme_manager.errors import AcmeManagerError
-from acme_manager.ports import Cluster
-from acme_manager.services.leader.reconciler import LeaderParts, Reconciler
+from acme_manager.ports.cluster import Cluster
+from acme_manager.services.leader.reconciler import Reconciler
+from acme_manager.services.leader.wiring import LeaderParts
 from acme_manager.services.runtime.background_tasks import WorkerRuns
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.jobs import Jobs

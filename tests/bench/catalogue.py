@@ -15,7 +15,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, quoted
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import Certificate, quoted
 from acme_manager.domain.discovery import Sighting
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_time, milliseconds

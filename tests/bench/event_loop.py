@@ -28,10 +28,11 @@ from prometheus_client import Counter
 from acme_manager import app
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Common, Config, Flags, IssuerConfig
-from acme_manager.domain.certificate import EVERYTHING, StoredCertificate, stored_to_json
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import StoredCertificate, stored_to_json
 from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_to_secret
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
-from acme_manager.ports import Solver
+from acme_manager.ports.challenges import Solver
 from acme_manager.ring.shared_map.store import TOMBSTONE_LIFE
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
 from acme_manager.services.runtime.dependencies import NodeContext

@@ -13,7 +13,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.domain.certificate import EVERYTHING
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.names import load_public_suffixes
 from acme_manager.domain.sizes import BODY, LIST, LIST_TEXT, NAMES, NAMES_TEXT, SERIALS
 from acme_manager.domain.token import Scope

@@ -27,7 +27,8 @@ from acme_manager.domain.certificate import Certificate, StoredCertificate, stor
 from acme_manager.domain.renewal_plan import RenewalState, Suggestion, renewal_date
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.errors import AcmeManagerError
-from acme_manager.ports import Step, Versioned
+from acme_manager.ports.issuance import Step
+from acme_manager.ports.storage import Versioned
 from acme_manager.services.state.state import State
 from acme_manager.util.clock import SystemClock
 from tests.bench.event_loop import Store, nodes

@@ -14,7 +14,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.storage.vault import open_vault
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role

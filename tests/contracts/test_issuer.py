@@ -12,7 +12,8 @@ import pytest
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.keys import KeyType, belong_together, certificate_id, describe, key_to_pem, make_key
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports import Challenge, Issuer, PlacedOrder, Step, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.issuance import Issuer, PlacedOrder, Step
 from tests.contracts.conftest import held
 from tests.fakes.ca import MemoryCa
 from tests.fakes.order import obtain

@@ -18,7 +18,7 @@ from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound
-from acme_manager.ports import Challenge, Solver
+from acme_manager.ports.challenges import Challenge, Solver
 from acme_manager.services.issuers.solvers import HttpChallenges, TlsChallenges, store_solver
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import config, environ

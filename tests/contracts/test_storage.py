@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from acme_manager.errors import InvalidRequest, StaleVersion
-from acme_manager.ports import Storage, Versioned
+from acme_manager.ports.storage import Storage, Versioned
 
 ODD_NAMES = [
     "*.example.com",

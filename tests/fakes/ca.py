@@ -22,7 +22,8 @@ from acme_manager.domain.keys import read_csr
 from acme_manager.domain.names import IdentifierType
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports import Challenge, IssuedChain, IssuerFacts, OrderRequest, PlacedOrder, RenewalInfo, Trust
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, PlacedOrder, RenewalInfo, Trust
 
 
 class MemoryCa:

@@ -8,7 +8,8 @@ import attrs
 import trio
 
 from acme_manager.errors import IssuerUnavailable
-from acme_manager.ports import IssuedChain, Issuer, OrderRequest, PlacedOrder, Solver, Step
+from acme_manager.ports.challenges import Solver
+from acme_manager.ports.issuance import IssuedChain, Issuer, OrderRequest, PlacedOrder, Step
 from acme_manager.services.orders.driver import OrderAtCa
 
 CERTIFICATE_TIMEOUT = 30.0  # seconds

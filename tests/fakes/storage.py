@@ -11,7 +11,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.errors import StaleVersion
-from acme_manager.ports import Clock, Versioned, VersionInfo
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.storage import Versioned, VersionInfo
 from acme_manager.storage.keys import check_key, clean_prefix
 
 

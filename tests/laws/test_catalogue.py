@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import EVERYTHING, Access
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.condition import Code
 from acme_manager.domain.host_report import Installed
 from acme_manager.services.catalogue.catalogue import Catalogue

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from acme_manager.dns.challenge import TxtRecord, challenge_name, challenge_value, enclosing, record_of, within
 from acme_manager.dns.wire import see
 from acme_manager.domain.names import Identifier, IdentifierType
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 
 labels = st.from_regex(r"[a-z0-9_]([a-z0-9-]{0,10}[a-z0-9])?", fullmatch=True)
 names = st.lists(labels, min_size=1, max_size=6).map(".".join)

@@ -9,7 +9,8 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.certificate import EVERYTHING, Certificate
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.condition import Code, Tone
 from acme_manager.domain.host_report import Installed, Served
 from acme_manager.domain.renewal_plan import life_of

@@ -28,7 +28,7 @@ from acme_manager.issuance.client import AcmeClient, RetryRules
 from acme_manager.issuance.issuer import AcmeIssuer
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.transport import CaTransport, open_transport
-from acme_manager.ports import IssuedChain, OrderRequest, RenewalInfo
+from acme_manager.ports.issuance import IssuedChain, OrderRequest, RenewalInfo
 from acme_manager.storage.keys import certificate_key
 from tests.bench.figures import say, table
 from tests.fakes.ca import MemoryCa

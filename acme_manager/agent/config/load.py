@@ -52,7 +52,7 @@ from acme_manager.domain.labels import check_labels
 from acme_manager.domain.renewal_plan import parse_window
 from acme_manager.domain.sanitize import holds_private_key
 from acme_manager.errors import Complaint, ConfigInvalid, InvalidRequest
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 

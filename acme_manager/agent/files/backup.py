@@ -15,7 +15,7 @@ from acme_manager.agent.files.formats import asked_with, made_for
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import describe
 from acme_manager.errors import AcmeManagerError, StaleVersion
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 
 _ATTEMPTS = 3  # if several hosts write the same backup at once

@@ -17,8 +17,9 @@ import attrs
 import structlog
 from msgspec.structs import replace
 
+from acme_manager.domain.access import Access, compared_name
 from acme_manager.domain.audit import actor_name
-from acme_manager.domain.certificate import OWNER, Access, Certificate, certificate_from_json, compared_name
+from acme_manager.domain.certificate import OWNER, Certificate, certificate_from_json
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token

@@ -18,9 +18,10 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.throttle import Throttle
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import Conflict, NotFound, StaleVersion, Unavailable
-from acme_manager.ports import Clock, Storage
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import ExpiringCache
+from acme_manager.util.cache import ExpiringCache
 
 LIFETIME = timedelta(hours=1)
 _AGAIN, _MOST = 60.0, 1000  # seconds for which that many IDs are known to lead nowhere

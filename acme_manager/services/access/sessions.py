@@ -52,12 +52,12 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
+from acme_manager.observability.deduplication import Told
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.tables import Entries, Fact
 from acme_manager.storage import keys
 from acme_manager.storage.records import in_time, read_or_make
-from acme_manager.util.backoff import Told
 from acme_manager.util.concurrency import Bell, together
 from acme_manager.util.files import replace_text
 

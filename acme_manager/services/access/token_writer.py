@@ -16,7 +16,7 @@ import trio
 
 from acme_manager.domain.token import Token, token_from_json, token_to_secret
 from acme_manager.errors import InvalidRequest, OutcomeUnknown, StaleVersion, StorageUnavailable, Unavailable
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.services.state.state import State
 from acme_manager.storage import keys
 

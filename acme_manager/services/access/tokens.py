@@ -47,7 +47,7 @@ from acme_manager.domain.token import (
     with_validity_of,
 )
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
-from acme_manager.ports import Cluster
+from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.access.token_lifetime import allowed_days, check_lifetime
 from acme_manager.services.access.token_updates import ALL_FIELDS, with_current_values

@@ -27,7 +27,10 @@ from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.sizes import shortened, shortened_but_links
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import LEADERS_LOG, AcmeManagerError, IssuanceFailed, Unavailable
-from acme_manager.ports import Clock, SharedMap, Solver, Step
+from acme_manager.ports.challenges import Solver
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
+from acme_manager.ports.issuance import Step
 from acme_manager.services.state.tables import Entries, SharedTable
 from acme_manager.util.concurrency import Bell, Gently, included
 

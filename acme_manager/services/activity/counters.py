@@ -25,7 +25,9 @@ from msgspec.structs import replace
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import Unavailable
-from acme_manager.ports import Clock, SharedMap, Step
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.state.state import State
 from acme_manager.services.state.tables import Entries

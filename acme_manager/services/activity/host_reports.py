@@ -30,7 +30,8 @@ from acme_manager.domain.issued import others_in_use
 from acme_manager.domain.sizes import KEY
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, RecordTooLarge
-from acme_manager.ports import Clock, SharedMap
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.tables import Entries

@@ -6,11 +6,14 @@ import attrs
 
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
 from acme_manager.services.activity.counters import Counters
-from acme_manager.services.activity.fetches import Fetches, PlainHttp
+from acme_manager.services.activity.fetches import Fetches
 from acme_manager.services.activity.host_reports import HOSTS, HostRecords, Reports
-from acme_manager.services.activity.signals import Changes, Signals
-from acme_manager.services.discovery.inventory import Sightings, make_sightings
-from acme_manager.services.health.monitors import NodeWatch
+from acme_manager.services.activity.long_poll import Changes
+from acme_manager.services.activity.plain_http import PlainHttp
+from acme_manager.services.activity.signals import Signals
+from acme_manager.services.discovery.inventory import Sightings
+from acme_manager.services.discovery.wiring import make_sightings
+from acme_manager.services.health.node_status import NodeWatch
 from acme_manager.services.runtime.background_tasks import WorkerRuns
 from acme_manager.services.runtime.dependencies import Base
 

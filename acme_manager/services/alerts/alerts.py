@@ -10,10 +10,10 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.alerts import Trouble
 from acme_manager.domain.bulk_operation import Operation, OperationState
 from acme_manager.domain.causes import Cure
-from acme_manager.domain.certificate import EVERYTHING
 from acme_manager.domain.condition import Code, Tone
 from acme_manager.domain.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.forecast import Forecast
@@ -24,9 +24,7 @@ from acme_manager.domain.token import Token, beginning_of, end_of, ends_soon
 from acme_manager.services.access.approval_alerts import approval_alerts
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.fetches import Fetches
-from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.alerts.forecasts import Forecasts
 from acme_manager.services.alerts.grouping import (
     OF_HOSTS,
@@ -38,20 +36,15 @@ from acme_manager.services.alerts.grouping import (
     host_troubles,
     strangers,
 )
-from acme_manager.services.alerts.server_url import ManualUrlMetric
 from acme_manager.services.alerts.system import PLAIN, Surroundings, own_troubles, troubles
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.catalogue.catalogue import Catalogue
-from acme_manager.services.catalogue.hosts import CatalogueServices, Host, Hosts
+from acme_manager.services.catalogue.hosts import Host, Hosts
 from acme_manager.services.catalogue.views import CatalogueEntry, Overview
-from acme_manager.services.certificates.identity_scan import IdentityReports
 from acme_manager.services.certificates.shared_names import SharedNames
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.inventory import Sightings
-from acme_manager.services.health.checks import HealthServices
 from acme_manager.services.limits.budgets import Budgets, report
-from acme_manager.services.renewal.ari import moved_windows
-from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.dependencies import Base
 
 _MOST = 10_000  # certificates with a problem to look at
@@ -257,68 +250,3 @@ def of_nodes(told: Iterable[tuple[str, Sequence[Trouble]]]) -> Iterator[Trouble]
     for same in by_key.values():
         names = ", ".join(sorted(name for name, _ in same))
         yield replace(same[0][1], title=f"{same[0][1].title} ({names})")
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
-class ProblemServices:
-    """What is wrong, for pages and for messages."""
-
-    surroundings: Surroundings
-    alerts: Alerts
-    forecasts: Forecasts
-
-
-def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
-    base: Base,
-    health: HealthServices,
-    activity: ActivityServices,
-    catalogue: CatalogueServices,
-    access: AccessServices,
-    budgets: Budgets,
-    plans: Plans,
-    shared_names: SharedNames,
-    tlsa: TlsaMonitor,
-) -> ProblemServices:
-    """Make what finds problems, from all that can have one."""
-    context = base.context
-    context.registry.register(ManualUrlMetric(context.settings, base.ring))
-    surroundings = Surroundings(
-        cluster=base.ring,
-        settings=context.settings,
-        clock=context.clock,
-        health=health.health,
-        storage_denial=health.storage_denial,
-        dependencies=health.dependencies,
-        backup=health.backup,
-        issuer_findings=context.findings,
-        worker_runs=activity.worker_runs,
-        plain=activity.plain,
-        node_watch=activity.node_watch,
-        moved_windows=moved_windows(base.ring),
-        identity_reports=IdentityReports(base.ring),
-    )
-    forecasts = Forecasts(
-        around=surroundings,
-        state=base.state,
-        catalogue=catalogue.catalogue,
-        tokens=access.tokens,
-        fetches=activity.fetches,
-        reports=activity.reports,
-        plans=plans,
-        budgets=budgets,
-    )
-    alerts = Alerts(
-        base=base,
-        around=surroundings,
-        tokens=access.tokens,
-        budgets=budgets,
-        catalogue=catalogue.catalogue,
-        hosts=catalogue.hosts,
-        forecasts=forecasts,
-        shared_names=shared_names,
-        tlsa=tlsa,
-        sightings=activity.sightings,
-        approvals=access.approvals,
-        fetches=activity.fetches,
-    )
-    return ProblemServices(surroundings=surroundings, alerts=alerts, forecasts=forecasts)

@@ -10,10 +10,11 @@ from datetime import UTC, datetime
 import attrs
 
 from acme_manager.dns.challenge import split_method
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.alerts import Trouble
 from acme_manager.domain.budget import ACCOUNT, Bucket, bucket_of, paused_until
 from acme_manager.domain.bulk_operation import plain_serial
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import ConditionFacts, Tone
 from acme_manager.domain.forecast import HORIZON, Forecast, Kept, Outage, Term, has_room, order_times
 from acme_manager.domain.host_report import HostUse

@@ -9,7 +9,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
-from acme_manager.ports import Cluster
+from acme_manager.ports.cluster import Cluster
 from acme_manager.services.runtime.settings import Settings
 
 

@@ -23,13 +23,14 @@ from acme_manager.domain.runbook import entry_of, runbook
 from acme_manager.domain.titles import address
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import Warned
-from acme_manager.ports import Clock, Cluster
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import Cluster
 from acme_manager.ring.seeds import parse_seed
-from acme_manager.services.activity.fetches import PlainHttp
+from acme_manager.services.activity.plain_http import PlainHttp
 from acme_manager.services.alerts.identities import identity_alerts
 from acme_manager.services.backup.backup import LatestBackup
 from acme_manager.services.certificates.identity_scan import IdentityReports
-from acme_manager.services.health.monitors import NodeWatch
+from acme_manager.services.health.node_status import NodeWatch
 from acme_manager.services.health.readiness import Dependencies, Health, LatestDenial, trouble_of
 from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings
 from acme_manager.services.limits.budgets import IssuerBudget

@@ -40,7 +40,8 @@ from acme_manager.services.audit.segments import AuditPage, AuditSegments, Verdi
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.state import State
 from acme_manager.util.backoff import Pauses
-from acme_manager.util.concurrency import Bell, ExpiringCache, background
+from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.concurrency import Bell, background
 
 _log = structlog.get_logger(__name__)
 
@@ -458,17 +459,3 @@ class Audit:
 
 def _slot(entry: AuditRecord) -> str:
     return f"{_PREFIX}{entry.number % _SLOTS:03d}"
-
-
-_UPKEEP_INTERVAL = 3600.0  # seconds
-
-
-def make_audit(base: Base) -> Audit:
-    """Make the log."""
-    context, duties = base.context, base.duties
-    audit = Audit(base, AuditMetrics(context.registry))
-    duties.follow(audit.following)
-    forget_old = partial(audit.forget_old, context.flags.audit_keep)
-    duties.always.run(audit.run, duties.leading.worker(_UPKEEP_INTERVAL, "audit upkeep", forget_old))
-    duties.terms.append(audit)
-    return audit

@@ -29,7 +29,7 @@ from acme_manager.domain.audit import AuditRecord, entries_of, entry_from_json, 
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock

@@ -21,7 +21,7 @@ from acme_manager.domain.audit import (
     segment_of,
 )
 from acme_manager.errors import InvalidRequest, StaleVersion, StorageDenied, StorageUnavailable
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import together
 

@@ -34,7 +34,7 @@ from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import BackupInvalid, Conflict, StaleVersion, Unavailable
 from acme_manager.observability.metrics import PREFIX
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.ring.fencing import StoredFence
 from acme_manager.ring.identity import StorageIdentity, identity_from_json
 from acme_manager.storage import keys

@@ -18,7 +18,7 @@ from acme_manager.domain.host_report import HostUse
 from acme_manager.domain.renewal_plan import spread
 from acme_manager.domain.runbook import entry_of
 from acme_manager.domain.times import from_milliseconds, milliseconds
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.state.state import State
 

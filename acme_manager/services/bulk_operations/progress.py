@@ -27,7 +27,7 @@ from acme_manager.domain.restrictions import administrator_for
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.domain.token import Scope, Token, end_of
 from acme_manager.errors import InvalidRequest, NameNotAllowed
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.runtime.queues import Backlog
 from acme_manager.services.state.state import State

@@ -34,19 +34,14 @@ from acme_manager.errors import (
     StorageDenied,
     Unavailable,
 )
-from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.observability.metrics import PREFIX
 from acme_manager.services.activity.host_reports import HOSTS, Reports
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.bulk_operations.actions import Operations
-from acme_manager.services.bulk_operations.drills import Drills
-from acme_manager.services.bulk_operations.preview import Previewing
 from acme_manager.services.bulk_operations.progress import OperationProgress, Survey
 from acme_manager.services.certificates.wiring import CertificateServices
-from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.renewal.renewals import Renewals
-from acme_manager.services.runtime.background_tasks import within
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.queues import AtEachCa
 from acme_manager.util.concurrency import Bell, Gently, background
@@ -375,42 +370,3 @@ class Revoking:
                 key=key,
                 error=str(lost),
             )
-
-
-_INTERVAL = 60.0  # seconds, if no operation changes, nor a certificate of one
-
-
-def make_operations(
-    base: Base,
-    lifecycle: CertificateServices,
-    open_orders: OpenOrders,
-    renewals: Renewals,
-    budgets: Budgets,
-    reports: Reports,
-    audit: Audit,
-) -> Operations:
-    """Make operations, and what carries them out."""
-    context, duties = base.context, base.duties
-    previewing = Previewing(
-        base=base,
-        authorization=lifecycle.authorization,
-        budgets=budgets,
-        seconds_per_order=IssuanceMetrics.on(context.registry).seconds_per_order,
-        is_listed=lambda one: any(installed.listed for _, installed in reports.of(one.id)),
-    )
-    drills = Drills(state=base.state, reports=reports, clock=context.clock)
-    operations = Operations(base=base, previewing=previewing, drills=drills, behind=reports.is_behind)
-    runs = OperationRuns(
-        base=base,
-        lifecycle=lifecycle,
-        operations=operations,
-        open_orders=open_orders,
-        renewals=renewals,
-        revoking=Revoking(base=base, lifecycle=lifecycle, audit=audit),
-        reports=reports,
-        items=OperationRuns.gauge(context.registry),
-    )
-    duties.follow(operations.surveys.following, lambda: reports.watched_by(operations.surveys.changed))
-    carry_out = duties.leading.worker(_INTERVAL, "operations", runs.run_once, runs.bell)
-    duties.leading.run(within(runs.open, carry_out))
-    return operations

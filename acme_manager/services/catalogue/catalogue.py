@@ -15,7 +15,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import Config
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId, is_own
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import Certificate, CertificateId, is_own
 from acme_manager.domain.condition import CODES, SHOWN_FOR, Code, ConditionFacts
 from acme_manager.domain.condition_rules import condition, failed_request
 from acme_manager.domain.forecast import NEVER, Kept

@@ -27,7 +27,8 @@ from acme_manager.domain.labels import split_labels
 from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, life_of, plan
 from acme_manager.domain.times import parse_time
 from acme_manager.domain.token import NEVER
-from acme_manager.ports import Clock, Cluster
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import Cluster
 from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, Count, Counters, Labels
 from acme_manager.services.activity.host_reports import HostsState, Reports
 from acme_manager.services.catalogue.host_crls import crls_of

@@ -17,9 +17,10 @@ import trio
 
 from acme_manager.config.model import ACME, IssuerConfig
 from acme_manager.domain import budget
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.audit import EVENTS, SYSTEM, AuditSearch
 from acme_manager.domain.budget import Bucket
-from acme_manager.domain.certificate import EVERYTHING, Certificate
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.discovery import Sighting, Verdict
 from acme_manager.domain.renewal_plan import draw, life_of, parse_window

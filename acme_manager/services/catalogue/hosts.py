@@ -8,8 +8,9 @@ from datetime import datetime, timedelta
 import attrs
 import msgspec
 
+from acme_manager.domain.access import Access
 from acme_manager.domain.bulk_operation import plain_serial
-from acme_manager.domain.certificate import Access, Certificate, CertificateId
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import ConditionFacts, Tone
 from acme_manager.domain.host_report import Foreign, HostUse, Installed
 from acme_manager.domain.issued import serials_of
@@ -17,14 +18,11 @@ from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.runbook import runbook
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.titles import title_of
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.activity.host_reports import HostReport, Reports
-from acme_manager.services.activity.wiring import ActivityServices
-from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
-from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.host_crls import HostCrl, crls_of, has_expiring_crl
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Gently
 
@@ -265,25 +263,3 @@ _LACKING = {one for one in HostUse if one.wrong} | {HostUse.ARRIVING, HostUse.UN
 
 def _urgency(host: Host) -> tuple[object, ...]:
     return host.tone.rank, host.silent, -len(host.wrong), host.reported if host.silent else 0, host.name
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
-class CatalogueServices:
-    """Everything that exists, to look through."""
-
-    catalogue: Catalogue
-    hosts: Hosts
-    certificate_metrics: CertificateMetrics
-
-
-def make_catalogue(base: Base, activity: ActivityServices, plans: Plans) -> CatalogueServices:
-    """Make the tables of certificates and hosts."""
-    state, clock, reports = base.state, base.clock, activity.reports
-    catalogue = Catalogue(CurrentRows(base, plans, reports))
-    base.duties.follow(catalogue.following)
-    base.duties.always.run(catalogue.run)
-    return CatalogueServices(
-        catalogue=catalogue,
-        hosts=Hosts(state=state, catalogue=catalogue, reports=reports, plans=plans, clock=clock),
-        certificate_metrics=CertificateMetrics(base.ring, state, activity.counters, plans, reports, clock),
-    )

@@ -32,8 +32,8 @@ from acme_manager.errors import (
     StorageDenied,
 )
 from acme_manager.observability.metrics import from_zero
-from acme_manager.ports import Clock, Storage, VersionInfo
-from acme_manager.services.activity.host_reports import Reports
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.storage import Storage, VersionInfo
 from acme_manager.services.certificates.revocation import Revoker
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.jobs import Job
@@ -412,25 +412,3 @@ class CleanupReport:
 def line_of(secret: Secret, decision: Decision) -> Line:
     """Return a decision about a secret as a line."""
     return Line(action=decision.action.value, secret=secret.key, version=decision.version, reason=decision.reason)
-
-
-def make_cleanup(base: Base, revoker: Revoker, reports: Reports) -> Cleanup:
-    """Make clean-up; without `-cleanup` it only runs when somebody asks."""
-    context, flags = base.context, base.context.flags
-    cleanup = Cleanup(
-        base=base,
-        survey=StorageSurvey(
-            storage=base.storage,
-            clock=context.clock,
-            rules=lambda: rules_of(flags, base.issuers.names()),
-            revoked=revoker.revoked.has,
-            on_hosts=reports.in_use,
-            certificate_prefix=base.prefix,
-            token_prefix=base.token_prefix,
-        ),
-        revoker=revoker,
-        actions=Cleanup.counter(context.registry),
-    )
-    if flags.cleanup:
-        base.duties.terms.append(cleanup)
-    return cleanup

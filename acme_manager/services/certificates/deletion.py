@@ -15,7 +15,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import Token
@@ -30,7 +31,7 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import DELETED
 from acme_manager.services.certificates import changes
 from acme_manager.services.certificates.actions import Certificates

@@ -10,7 +10,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.chain import Link, Parts, describe_chain
 from acme_manager.domain.condition import attempt_from_json
 from acme_manager.domain.keys import has_wrong_version, parse_csr

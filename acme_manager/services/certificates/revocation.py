@@ -33,7 +33,7 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.ports import Issuer, Step
+from acme_manager.ports.issuance import Issuer, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.certificates.revoked_keys import prevent_key_reuse
 from acme_manager.services.certificates.versions import (

@@ -17,7 +17,7 @@ from acme_manager.domain.certificate import (
     stored_to_json,
 )
 from acme_manager.errors import CertificateNotFound, StaleVersion, StorageUnavailable, Unavailable
-from acme_manager.ports import Storage, Versioned
+from acme_manager.ports.storage import Storage, Versioned
 from acme_manager.services.state.state import State
 from acme_manager.storage import keys
 from acme_manager.util.backoff import Pauses

@@ -21,7 +21,9 @@ from acme_manager.domain.issued import others_in
 from acme_manager.domain.keys import certificate_id, describe, parse_csr, read_csr, spki
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, StorageDenied
-from acme_manager.ports import Clock, SharedMap, VersionInfo
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
+from acme_manager.ports.storage import VersionInfo
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import together

@@ -7,9 +7,11 @@ import attrs
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.attempts import IssuanceProgress
+from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.certificates.actions import Certificates, ClientOrders
 from acme_manager.services.certificates.choices import RequestChoices
+from acme_manager.services.certificates.cleanup import Cleanup, StorageSurvey, rules_of
 from acme_manager.services.certificates.deletion import Removal
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.pasted_keys import PastedKeys
@@ -17,7 +19,7 @@ from acme_manager.services.certificates.queued_requests import QueuedRequests
 from acme_manager.services.certificates.revocation import Revocations, Revoker, Unrevoked
 from acme_manager.services.certificates.shared_names import SharedNames
 from acme_manager.services.certificates.versions import RevokedSerials, Versions
-from acme_manager.services.limits.rate_limits import LimitServices
+from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.runtime.dependencies import Base
 
@@ -82,3 +84,25 @@ def make_certificates(
         queued_requests=queued_requests,
         shared_names=shared_names,
     )
+
+
+def make_cleanup(base: Base, revoker: Revoker, reports: Reports) -> Cleanup:
+    """Make clean-up; without `-cleanup` it only runs when somebody asks."""
+    context, flags = base.context, base.context.flags
+    cleanup = Cleanup(
+        base=base,
+        survey=StorageSurvey(
+            storage=base.storage,
+            clock=context.clock,
+            rules=lambda: rules_of(flags, base.issuers.names()),
+            revoked=revoker.revoked.has,
+            on_hosts=reports.in_use,
+            certificate_prefix=base.prefix,
+            token_prefix=base.token_prefix,
+        ),
+        revoker=revoker,
+        actions=Cleanup.counter(context.registry),
+    )
+    if flags.cleanup:
+        base.duties.terms.append(cleanup)
+    return cleanup

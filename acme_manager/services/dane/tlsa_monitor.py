@@ -247,14 +247,3 @@ class TlsaMonitor:
             tone=Tone.BAD if status is TlsaStatus.MISMATCH else Tone.WARN,
             page=of_certificate(certificate.id),
         )
-
-
-def make_tlsa_monitor(base: Base, reports: Reports, store: CertificateStore, key_reuse: KeyReuse) -> TlsaMonitor:
-    """Create the monitor, and register its worker on the leader."""
-    monitor = TlsaMonitor(base=base, reports=reports, store=store, key_reuse=key_reuse)
-    reload = Bell()
-    check_now = Bell()
-    base.duties.again.append(reload)
-    base.duties.leading.every(CHECK_INTERVAL_SECONDS, "TLSA check", monitor.run_once, check_now)
-    base.duties.leading.run(lambda: monitor.forget_absent_names(reload, check_now))
-    return monitor

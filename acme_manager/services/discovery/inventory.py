@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
-from functools import partial
 from zlib import crc32
 
 import attrs
@@ -19,7 +18,8 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain import formats
-from acme_manager.domain.certificate import Access, Certificate
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.discovery import (
     AGENT,
     DAY,
@@ -46,7 +46,8 @@ from acme_manager.storage import keys
 from acme_manager.storage.records import Records
 from acme_manager.util.concurrency import Checkpoints, Gently, aside
 
-_PREFIX, _LEFT = "sighting/", "left-alone/"
+_PREFIX = "sighting/"
+IGNORED_PREFIX = "left-alone/"
 _FEW = 10  # certificates to read at once; more are read in a thread
 _MOST, _LARGEST = 50_000, 10_000_000  # sightings of an owner's sources, and characters in their names
 _MOST_OF_ALL = 2  # times as many are kept of all owners
@@ -118,7 +119,7 @@ class Sightings:
     def __attrs_post_init__(self) -> None:
         ring, certificates = self.base.ring, self.base.state.certificates
         self._seen = SharedTable(Entries(ring, _PREFIX, read_sighting))
-        self._left = SharedTable(Entries(ring, _LEFT, Left))
+        self._left = SharedTable(Entries(ring, IGNORED_PREFIX, Left))
         self._names = Index(certificates, lambda certificate: tuple(map(hash, _names_of(certificate))))
 
     @contextmanager
@@ -437,15 +438,3 @@ def _names_of(certificate: Certificate) -> AbstractSet[str]:
 
 
 _ORDER = {verdict: place << 40 for place, verdict in enumerate(Verdict)}
-_TELL_INTERVAL, _SAVE_INTERVAL = 300.0, 10.0  # seconds; runs without a change do nothing
-
-
-def make_sightings(base: Base) -> Sightings:
-    """Make the table of it."""
-    duties, sightings = base.duties, Sightings(base)
-    duties.follow(sightings.following)
-    duties.always.run(duties.once_loaded(duties.always.worker(_TELL_INTERVAL, "news of certificates", sightings.tell)))
-    duties.leading.run(partial(sightings.lasting, duties.leading.worker(_SAVE_INTERVAL, "sightings", sightings.save)))
-    duties.upkeep.append(sightings.tidy)
-    duties.kept.append(_LEFT)
-    return sightings

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.domain.runbook import entry_of
 from acme_manager.errors import RingNotReady, StorageDenied, Unavailable, WrongStorage
-from acme_manager.ports import Cluster
+from acme_manager.ports.cluster import Cluster
 
 _PATIENCE = 3.0  # seconds for a part that is shown alongside others
 

@@ -22,7 +22,8 @@ from acme_manager.domain.causes import PRIVATE_CA, classify
 from acme_manager.domain.keys import cut_short
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, PrivateCaFault, StorageUnavailable
-from acme_manager.ports import Clock, Issuer
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import Issuer
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.util.concurrency import Bell, ending_after

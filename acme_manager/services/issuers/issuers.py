@@ -26,7 +26,8 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.issuance.issuer import ingredients
-from acme_manager.ports import Issuer, IssuerFacts, Solver
+from acme_manager.ports.challenges import Solver
+from acme_manager.ports.issuance import Issuer, IssuerFacts
 from acme_manager.services.issuers.solvers import NoProof
 
 

@@ -28,7 +28,9 @@ from acme_manager.http01.memcached import Memcached
 from acme_manager.http01.s3 import S3, settled
 from acme_manager.http01.store import Opener, Store, StoreSolver
 from acme_manager.http01.webroot import Webroot
-from acme_manager.ports import Challenge, Clock, SharedMap, Solver, Trace
+from acme_manager.ports.challenges import Challenge, Solver, Trace
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.runtime.settings import Settings
 from acme_manager.util.concurrency import KeyedLocks, arrives
 

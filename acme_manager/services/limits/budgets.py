@@ -25,7 +25,8 @@ from acme_manager.domain.names import Identifier
 from acme_manager.domain.rate_limits import PRESETS, LimitKind, Limits
 from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, IssuerRateLimited, Unavailable
 from acme_manager.observability.metrics import PREFIX
-from acme_manager.ports import Clock, SharedMap
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.runtime.settings import Settings
 from acme_manager.services.state.tables import Entries
 

@@ -12,20 +12,20 @@ from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from operator import itemgetter
 
-import attrs
 import msgspec
 from msgspec.structs import replace
 from prometheus_client import Counter
 
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.causes import REFUSED_KEY
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.clock_skew import is_ahead
 from acme_manager.domain.times import from_milliseconds, milliseconds, parse_go_duration
 from acme_manager.domain.token import Token
 from acme_manager.errors import IssuanceFailed, RateLimited, Unavailable
-from acme_manager.ports import SharedMap, Step
+from acme_manager.ports.cluster import SharedMap
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.limits.budgets import BudgetCollector, Budgets
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.tables import Entries
 
@@ -232,24 +232,3 @@ class RateLimits:
     def _limit(self) -> RequestLimit:
         common = self._settings.common
         return RequestLimit(common.rate_limit_window, common.rate_limit_max_requests)
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
-class LimitServices:
-    """How much may be ordered."""
-
-    budgets: Budgets  # what the CAs allow
-    rate_limits: RateLimits  # what we allow
-
-
-def make_limits(base: Base, progress: IssuanceProgress) -> LimitServices:
-    """Make what counts orders."""
-    context, ring, duties = base.context, base.ring, base.duties
-    budgets = Budgets(context.settings, ring, context.clock)
-    context.registry.register(BudgetCollector(budgets))
-    rate_limits = RateLimits(base, progress)
-
-    duties.follow(budgets.following)
-    duties.upkeep.append(rate_limits.forget_expired)
-    duties.kept.append(PREFIX)
-    return LimitServices(budgets=budgets, rate_limits=rate_limits)

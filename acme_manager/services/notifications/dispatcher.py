@@ -47,8 +47,6 @@ from acme_manager.domain.titles import title_of
 from acme_manager.services.alerts.alerts import Alerts, Mine, Snapshot, of_nodes
 from acme_manager.services.alerts.server_url import server_url
 from acme_manager.services.alerts.system import LEADER, Surroundings, leaderless, own_troubles
-from acme_manager.services.audit.log import Audit
-from acme_manager.services.catalogue.hosts import HOST
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.dependencies import Base
@@ -314,29 +312,3 @@ def _listed(title: str, found: Sequence[tuple[datetime, str]]) -> Iterator[str]:
     yield from (f"- {name}, {at:%-d %b}" for at, name in sorted(found)[:_NAMED])
     if len(found) > _NAMED:
         yield f"- and {len(found) - _NAMED:,} more"
-
-
-_INTERVAL = 30.0  # seconds; a run without a change writes nothing
-
-
-def make_notifications(base: Base, alerts: Alerts, plans: Plans, audit: Audit) -> Notifier:
-    """Make what sends messages to people, as the configuration wants it, and notes problems in the audit log."""
-    context = base.context
-    settings = context.settings
-    notifier = Notifier(
-        context.registry, settings, context.solvers.secrets, context.clock, teams=base.state.teams.items
-    )
-
-    def log(message: Message) -> None:
-        owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST)} or {""}
-        alone = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
-        host = message.about[0].removeprefix(HOST) if alone else ""  # so its owner sees the entry, too
-        if message.over:
-            audit.note_own("problem.end", host, detail=message.title)
-        else:
-            audit.note_own("problem.begin", host, detail=message.title)
-
-    teller = Teller(alerts=alerts, plans=plans, notifier=notifier, base=base, log=log)
-    interval = min([_INTERVAL, *(one.after for one in settings.common.notifications)])
-    base.duties.always.every(interval, "notifications", teller.run_once)
-    return notifier

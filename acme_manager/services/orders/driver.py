@@ -27,7 +27,8 @@ from acme_manager.errors import (
     OrderStalled,
     OrderUnderWay,
 )
-from acme_manager.ports import Challenge, IssuedChain, Issuer, OrderRequest, PlacedOrder, Solver, Step, Trace
+from acme_manager.ports.challenges import Challenge, Solver, Trace
+from acme_manager.ports.issuance import IssuedChain, Issuer, OrderRequest, PlacedOrder, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.certificates import changes
 from acme_manager.services.orders.open_orders import OpenOrders

@@ -21,7 +21,7 @@ from acme_manager.domain.causes import CAA, CHALLENGE, classify
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.rate_limits import known_ca
 from acme_manager.errors import AcmeManagerError, IssuanceFailed, IssuerUnavailable
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.preflight.dns import judge_caa, look_at_addresses
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import ending_after

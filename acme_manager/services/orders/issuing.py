@@ -49,19 +49,16 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.plugin_runner import PluginFailed
-from acme_manager.ports import IssuedChain, Issuer, PlacedOrder, Step
+from acme_manager.ports.issuance import IssuedChain, Issuer, PlacedOrder, Step
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
-from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.certificates import changes
-from acme_manager.services.certificates.revocation import Revocations
-from acme_manager.services.certificates.store import BeforeNew, CertificateStore
+from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.limits.rate_limits import LimitServices
 from acme_manager.services.orders.driver import Order, OrderAtCa
 from acme_manager.services.orders.fallback import Fallback
 from acme_manager.services.orders.key_reuse import KeyReuse
-from acme_manager.services.orders.open_orders import LeftRecords, OpenOrders
-from acme_manager.services.orders.records import OrderRecord, OrderRecords, Spool
+from acme_manager.services.orders.open_orders import OpenOrders
+from acme_manager.services.orders.records import OrderRecord, Spool
 from acme_manager.services.orders.recovery import Fate, fate, replaced
 from acme_manager.services.orders.rejected import revoke_rejected
 from acme_manager.services.runtime.dependencies import Base
@@ -397,34 +394,3 @@ class Issuing:
             raise
         self.spool.remove(id)
         return stored
-
-
-def make_issuing(
-    base: Base,
-    revocations: Revocations,
-    limits: LimitServices,
-    progress: IssuanceProgress,
-    attempts: Attempts,
-    before_new: BeforeNew,
-    reports: Reports,
-) -> Issuing:
-    """Make the path of an order."""
-    context, storage, prefix = base.context, base.storage, base.prefix
-    store = CertificateStore(storage, base.state, prefix, revocations.with_others, before_new)
-    return Issuing(
-        base=base,
-        store=store,
-        open_orders=OpenOrders(
-            base=base,
-            store=store,
-            order_records=OrderRecords(storage, prefix, base.ring.format),
-            revocations=revocations,
-            left_records=LeftRecords(solvers=context.solvers, storage=storage, clock=base.clock, prefix=prefix),
-        ),
-        spool=Spool(context.settings.common.rootpath_certificate),
-        budgets=limits.budgets,
-        progress=progress,
-        attempts=attempts,
-        fallback=Fallback(base),
-        key_reuse=KeyReuse(base.state, reports, revocations.versions.revoked),
-    )

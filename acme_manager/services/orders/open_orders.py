@@ -17,7 +17,8 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, Rejected, StaleVersion
-from acme_manager.ports import Clock, Storage
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.storage import Storage
 from acme_manager.services.certificates.revocation import Revocations
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import ReadVersion

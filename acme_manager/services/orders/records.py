@@ -36,7 +36,9 @@ from acme_manager.domain.names import file_safe
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.errors import RecordTooLarge, StorageDenied
-from acme_manager.ports import OrderRequest, PlacedOrder, Storage, Trace
+from acme_manager.ports.challenges import Trace
+from acme_manager.ports.issuance import OrderRequest, PlacedOrder
+from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.util.files import replace_text
 

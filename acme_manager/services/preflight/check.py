@@ -25,13 +25,13 @@ from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AcmeManagerError, CertificateExists, DnsFailed, RateLimited, Rejected
 from acme_manager.http01.reachability import LeadsHere, leads_here
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.activity.attempts import ISSUED, Attempts
 from acme_manager.services.certificates.checks import read_names
 from acme_manager.services.certificates.shared_names import shared_names
 from acme_manager.services.certificates.versions import RevokedSerials
-from acme_manager.services.limits.rate_limits import LimitServices
+from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.preflight.dns import look_at_caa, look_at_challenge, look_at_dnssec, look_at_persist
 from acme_manager.services.preflight.request import (
     PATIENCE,
@@ -312,14 +312,3 @@ async def look_at_servers(question: Question, lookup: Lookup) -> Sequence[Findin
 
     names = {one.base: one for one in question.names[:_MOST_NAMES] if one.type is IdentifierType.DNS}
     return merged(finding for found in await together(one, list(names.values()), at_once=_AT_ONCE) for finding in found)
-
-
-_AHEAD_INTERVAL = 6 * 3600.0  # seconds; a run looks up the names of some certificates in DNS
-
-
-def make_preflight(base: Base, attempts: Attempts, limits: LimitServices, authorization: Authorization) -> Preflight:
-    """Make the preflight checks of requests, and those of challenges that a CA will ask for again."""
-    dns, revoked = base.context.solvers, RevokedSerials(base.ring, base.clock)
-    ahead = ChallengesAhead(base=base, attempts=attempts, dns=dns)
-    base.duties.leading.every(_AHEAD_INTERVAL, "challenges ahead", ahead.run_once)
-    return Preflight(base=base, dns=dns, limits=limits, revoked=revoked, authorization=authorization)

@@ -23,7 +23,8 @@ from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.request import Finding, merged
 from acme_manager.errors import DnsFailed, InvalidRequest, Rejected
 from acme_manager.http01.reachability import LeadsHere
-from acme_manager.ports import Clock, IssuerFacts
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.issuers.solvers import NO_PROOF
 from acme_manager.services.preflight.request import PATIENCE, AskedIssuer, Question, complaints

@@ -33,7 +33,7 @@ from acme_manager.errors import (
     Rejected,
     Unavailable,
 )
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.certificates.checks import check_days, check_key, check_name
 from acme_manager.services.certificates.versions import RevokedSerials

@@ -21,7 +21,7 @@ from acme_manager.domain.private_ca import newest_root
 from acme_manager.domain.renewal_plan import life_of
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.ports import Trust
+from acme_manager.ports.issuance import Trust
 from acme_manager.services.certificates.revocation import Revocations
 from acme_manager.services.certificates.revoked_keys import require_new_key
 from acme_manager.services.certificates.store import CertificateStore

@@ -27,7 +27,7 @@ from acme_manager.domain.private_ca import (
 )
 from acme_manager.domain.token import ends_soon
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.services.health.readiness import Findings
 from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
 from acme_manager.services.private_ca.records import CaRecords

@@ -10,7 +10,8 @@ from cryptography import x509
 
 from acme_manager.errors import Conflict, IssuanceFailed, Unavailable
 from acme_manager.issuance.pki_engine import Engine
-from acme_manager.ports import Clock, Trust
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import Trust
 from acme_manager.services.private_ca.publication import Publication, Published
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.private_ca.recovery import Recovery, RestoredRevocations

@@ -15,7 +15,8 @@ from acme_manager.domain.ca_hierarchy import Authority, Crl, is_issued_by, to_pe
 from acme_manager.domain.private_ca import signs_lists
 from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
 from acme_manager.issuance.pki_engine import Engine, format_serial
-from acme_manager.ports import Clock, Trust
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import Trust
 from acme_manager.services.private_ca.additions import merge_additions, parse_crl
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.private_ca.shared_run import SharedRun

@@ -14,7 +14,7 @@ from cryptography import x509
 from acme_manager.domain.ca_hierarchy import is_crl_of, to_pem
 from acme_manager.domain.private_ca import REVOKED
 from acme_manager.errors import StaleVersion
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records
 from acme_manager.util.concurrency import together

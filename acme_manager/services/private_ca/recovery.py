@@ -19,7 +19,7 @@ from cryptography import x509
 from acme_manager.domain.ca_hierarchy import Authority, is_crl_of
 from acme_manager.errors import InvalidRequest, Unavailable
 from acme_manager.issuance.pki_engine import Engine
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.private_ca.additions import LARGE_CRL_BYTES
 from acme_manager.services.private_ca.publication import Publication, Published, stored_certificate
 from acme_manager.services.private_ca.records import EXPIRED_SERIALS_KEPT, MAX_CONCURRENCY, CaRecords

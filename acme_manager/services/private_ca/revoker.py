@@ -13,7 +13,7 @@ from acme_manager.domain import formats
 from acme_manager.domain.ca_hierarchy import Authority, to_pem
 from acme_manager.errors import AccountRefused, Conflict, IssuanceFailed, RevocationFailed
 from acme_manager.issuance.pki_engine import Engine
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.private_ca.additions import store_additions
 from acme_manager.services.private_ca.publication import Publication, Published, stored_certificate
 from acme_manager.services.private_ca.records import MAX_CONCURRENCY, CaRecords

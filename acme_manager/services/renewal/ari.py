@@ -32,7 +32,9 @@ from acme_manager.domain.times import milliseconds
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
 from acme_manager.issuance.crl import Revocation, fetch_crl, revoked_in
 from acme_manager.observability.metrics import PREFIX, from_zero
-from acme_manager.ports import Clock, RenewalInfo, SharedMap
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import SharedMap
+from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.certificates.revoked_keys import require_new_key
 from acme_manager.services.certificates.store import CertificateStore
 from acme_manager.services.certificates.versions import RevokedSerials

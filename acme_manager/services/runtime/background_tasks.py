@@ -19,7 +19,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
-from acme_manager.ports import Clock, RingPort
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.cluster import RingPort
 from acme_manager.services.health.readiness import Dependencies, Look
 from acme_manager.services.state.tables import Entries
 from acme_manager.util.concurrency import Bell

@@ -16,7 +16,7 @@ from acme_manager.dns.registry import Registry, sources_of
 from acme_manager.dns.solver import DnsSolvers
 from acme_manager.observability.metrics import new_registry
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from acme_manager.ports import RingPort
+from acme_manager.ports.cluster import RingPort
 from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.runtime.background_tasks import Duties

@@ -1,28 +1,22 @@
-"""The current configuration, and the API keys that take the place of those in it.
+"""The current configuration, and the protocol for reloading it.
 
 It may be replaced while the node runs, so never keep a part of it.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from datetime import datetime
 from functools import partial
 from typing import Protocol
 
 import attrs
-import msgspec
-import trio
 from typing_extensions import override
 
+from acme_manager.config.key_rotation import Replaced, valid_keys
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.formats import RECORD_OWNER
-from acme_manager.domain.times import milliseconds
-from acme_manager.errors import Unavailable
-from acme_manager.ports import Storage
-from acme_manager.storage import keys
 
 
 class Settings:
@@ -89,105 +83,3 @@ async def reconfigure(parts: Sequence[Reconfigurable], old: Config, new: Config)
         steps = [await stack.enter_async_context(part.prepared(old, new)) for part in parts]
         for step in steps:
             step()
-
-
-# Storage says which API keys were replaced. Every node goes by that, whichever of them its own file has.
-class Replacement(msgspec.Struct, frozen=True):
-    """What took the place of a key, and until when that one goes on (Unix milliseconds). Keys are hashes."""
-
-    new: str
-    until: int
-
-
-Replaced = Mapping[str, Replacement]
-"""Replacements by the old key."""
-
-
-def valid_keys(configured: Sequence[ApiKey], replaced: Replaced, at: datetime) -> tuple[ApiKey, ...]:
-    """Return the keys that open the API: of each in the configuration the newest, and what still goes on beside it."""
-    if not replaced:
-        return tuple(configured)
-    found = []
-    for key in configured:
-        newest = newest_of(key.hash, replaced)
-        older = (
-            old for old, one in replaced.items() if one.until > milliseconds(at) and newest_of(old, replaced) == newest
-        )
-        found += [attrs.evolve(key, hash=hash) for hash in (newest, *older)]
-    return tuple(found)
-
-
-def newest_of(hash: str, replaced: Replaced) -> str:
-    """Return what a key was replaced by in the end."""
-    seen = {hash}
-    while hash in replaced and replaced[hash].new not in seen:
-        hash = replaced[hash].new
-        seen.add(hash)
-    return hash
-
-
-def with_replacement(replaced: Replaced, *, old: str, new: str, until: datetime | None) -> Replaced:
-    """Return the replacements with one more; without `until`, the old key ends at once.
-
-    Of a key that is replaced again, only the last one goes on.
-    """
-    newest = newest_of(old, replaced)
-    before = {
-        hash: Replacement(new, 0) if newest_of(hash, replaced) == newest else one for hash, one in replaced.items()
-    }
-    return {**before, newest: Replacement(new, milliseconds(until) if until else 0)}
-
-
-def ended(replaced: Replaced) -> Replaced:
-    """Return the replacements without any key that still goes on."""
-    return {old: Replacement(one.new, 0) for old, one in replaced.items()}
-
-
-NAMELESS = "common.api_key_hash"  # the purpose of a key that has none
-_PATIENCE = 5.0  # seconds for storage while a configuration waits to be applied
-
-
-@attrs.frozen(eq=False, repr=False)
-class ReplacedKeys:
-    """The record, which the command `api-key` writes. `prefix` is that of certificates."""
-
-    storage: Storage
-    prefix: str
-
-    async def read(self) -> tuple[Replaced, int]:
-        """Return the replacements, and the version of the record.
-
-        Raises StorageUnavailable, StorageDenied, and ValueError if somebody has damaged it.
-        """
-        found = await self.storage.get(keys.REPLACED_API_KEYS.at(self.prefix))
-        return msgspec.convert((found.value or {}).get("keys", {}), dict[str, Replacement]), found.version
-
-    async def change(self, change: Callable[[Replaced], Replaced]) -> None:
-        """Change the replacements. Raises what `read` raises, and StaleVersion."""
-        replaced, version = await self.read()
-        record = {"owner": RECORD_OWNER, "keys": msgspec.to_builtins(change(replaced))}
-        await self.storage.put(keys.REPLACED_API_KEYS.at(self.prefix), record, expected=version)
-
-
-@attrs.frozen(eq=False, repr=False)
-class KnownReplacements(Reconfigurable):
-    """Has a node go by the record. While storage is unavailable, it goes by what it knows."""
-
-    record: ReplacedKeys
-    settings: Settings
-
-    async def follow(self) -> None:
-        """Read the record. Raises ValueError."""
-        with suppress(Unavailable):
-            self.settings.replaced_keys, _ = await self.record.read()
-
-    async def learn(self) -> None:
-        """Read the record before a file applies: until the next run, that alone would say which keys are valid."""
-        with trio.move_on_after(_PATIENCE), suppress(ValueError):  # which `follow` raises again on each run
-            await self.follow()
-
-    @override
-    @asynccontextmanager
-    async def prepared(self, _old: Config, _new: Config) -> AsyncIterator[Callable[[], None]]:
-        await self.learn()
-        yield lambda: None

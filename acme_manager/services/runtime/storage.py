@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Config, Flags
-from acme_manager.ports import RingPort
+from acme_manager.ports.cluster import RingPort
 from acme_manager.services.state.tables import Fact
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.vault import VaultStorage, open_vault

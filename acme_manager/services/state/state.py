@@ -7,8 +7,7 @@ request to storage, and work while it is unavailable.
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, TypeVar
@@ -17,7 +16,6 @@ import attrs
 import msgspec
 import trio
 from msgspec.structs import replace
-from typing_extensions import override
 
 from acme_manager.domain.budget import WantedOrder
 from acme_manager.domain.bulk_operation import (
@@ -40,9 +38,10 @@ from acme_manager.domain.request import Reason
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Token, token_from_json, token_to_json
 from acme_manager.errors import StillStarting
-from acme_manager.ports import Cluster, SharedMap
+from acme_manager.ports.cluster import Cluster, SharedMap
+from acme_manager.services.state.loading import Arrival
 from acme_manager.services.state.tables import Entries, Index, NamedCertificates, SharedTable, too_late
-from acme_manager.util.concurrency import Gently, sort_gently
+from acme_manager.util.concurrency import Gently
 
 T = TypeVar("T")
 
@@ -319,132 +318,3 @@ def _table(
         return msgspec.json.encode(to_json(record))
 
     return SharedTable(Entries(shared, prefix, lambda key, value: read(key, json_object(value)), write))
-
-
-_TURN = 10  # certificates of an owner, until somebody else may come first
-
-
-class Arrival:
-    """Which certificates a node that starts has already, and whose come next: first those for which somebody waits.
-
-    Follows a leader that reads storage, owner by owner. Keys are those of certificates.
-    """
-
-    def __init__(self) -> None:
-        self.tokens = trio.Event()  # set once all of them are there
-        self._missing: Counter[str] | None = None  # by owner
-        self._awaited: dict[str, trio.Event] = {}  # by owner
-
-    async def expect(self, *parts: Iterable[str]) -> list[Queue]:
-        """Return each part of what storage has in the order in which it should be read."""
-        missing, queues = Counter[str](), list[Queue]()
-        for part in parts:
-            keys, owners = list(part), defaultdict[str, list[str]](list)
-            await sort_gently(keys)  # tables are filled quicker in order
-            async for key in Gently(reversed(keys)):
-                owners[_owner(key)].append(key)
-            # Who has once been answered is not refused because a leader reads storage again.
-            missing.update({owner: len(those) for owner, those in owners.items() if not self.has(owner)})
-            queues.append(Queue(owners, self._awaited))
-        self._missing = missing
-        self._tell(tuple(self._awaited))
-        return queues
-
-    def came(self, keys: Iterable[str]) -> None:
-        """Note that certificates are there, or are none after all."""
-        assert self._missing is not None
-        owners = Counter(map(_owner, keys))
-        self._missing.subtract(owners)
-        self._tell(owners)
-
-    def has(self, owner: str | None) -> bool:
-        """Return whether all certificates of an owner are there."""
-        return self._missing is not None and owner is not None and self._missing[owner] <= 0
-
-    def _tell(self, owners: Iterable[str]) -> None:
-        for owner in owners:
-            if owner in self._awaited and self.has(owner):
-                self._awaited.pop(owner).set()
-
-    def ask_for(self, owner: str) -> trio.Event:
-        """Have an owner's certificates come first, as some are missing. The event is set once all are there."""
-        return self._awaited.setdefault(owner, trio.Event())
-
-    async def wait(self, owner: str) -> None:
-        """Wait for that."""
-        if not self.has(owner):
-            await self.ask_for(owner).wait()
-
-
-class Queue(Collection[str]):
-    """Keys by owner, the last one first. Whoever goes through them takes them out."""
-
-    def __init__(self, owners: dict[str, list[str]], awaited: Mapping[str, object]) -> None:
-        self._owners, self._awaited = owners, awaited
-
-    @override
-    def __len__(self) -> int:
-        return sum(map(len, self._owners.values()))
-
-    @override
-    def __contains__(self, key: object) -> bool:
-        return any(key in keys for keys in self._owners.values())
-
-    @override
-    def __iter__(self) -> Iterator[str]:
-        while self._owners:
-            first = next(filter(self._owners.__contains__, self._awaited), None)
-            owner, keys = self._owners.popitem() if first is None else (first, self._owners.pop(first))
-            for _ in range(min(_TURN, len(keys))):
-                yield keys.pop()
-            if keys:
-                self._owners[owner] = keys
-
-
-def _owner(key: str) -> str:
-    return key.partition("/")[0]
-
-
-_START = 10.0  # seconds in which a node that has just started may still receive its state
-_ASK = 2.0  # seconds that the leader has in any case to answer
-
-
-@attrs.frozen(eq=False, repr=False)
-class Start:
-    """What is asked before a request is served."""
-
-    _state: State
-
-    async def wait(self, reader: str = "", ask: Callable[[], Awaitable[T | None]] | None = None) -> T | None:
-        """In the first seconds of this node, wait until the tables are complete. Later, return at once.
-
-        `reader` is the ID of a token with which somebody reads certificates: those of its owner are enough. `ask` has
-        the leader answer, who is the first to have them: return its answer if that comes before.
-        """
-        if self._state.loaded.is_set():
-            return None
-        answer: T | None = None
-        limit = self._state.began + _START
-
-        async def ask_leader(ask: Callable[[], Awaitable[T | None]]) -> None:
-            nonlocal answer
-            if (answer := await ask()) is not None:
-                nursery.cancel_scope.cancel(reason="the leader has answered")
-            waiting.deadline = limit
-
-        with trio.move_on_at(limit if ask is None else max(limit, trio.current_time() + _ASK)) as waiting:
-            async with trio.open_nursery() as nursery:
-                if reader:
-                    nursery.start_soon(self._wait_for_owner, reader, nursery.cancel_scope)
-                if ask is not None:
-                    nursery.start_soon(ask_leader, ask)
-                await self._state.loaded.wait()
-                nursery.cancel_scope.cancel(reason="everything is there")
-        return answer
-
-    async def _wait_for_owner(self, token_id: str, waiting: trio.CancelScope) -> None:
-        arrival = self._state.arrival
-        await arrival.tokens.wait()
-        if (token := self._state.tokens.get(token_id)) is not None:
-            await arrival.wait(token.username)
-            waiting.cancel(reason="the owner's certificates are there")

@@ -13,9 +13,10 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.certificate import Access, Certificate, compared_name
+from acme_manager.domain.access import Access, compared_name
+from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import OutcomeUnknown, Unavailable
-from acme_manager.ports import RingPort, SharedMap
+from acme_manager.ports.cluster import RingPort, SharedMap
 from acme_manager.util.concurrency import Checkpoints, Gently, included, sort_gently
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import trio
 
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from scripts.manual import pages
 from tests.integration.dev.processes import until_gone
 from tests.integration.dev.server import PATIENCE, READY, SERVER, dev_server

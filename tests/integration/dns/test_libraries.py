@@ -18,7 +18,7 @@ from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.servers import config
 from tests.integration.dns.servers import environ as rfc2136
 from tests.integration.dns.shipped import runner, write_program

@@ -12,7 +12,7 @@ from acme_manager.dev.zone import open_nameserver
 from acme_manager.dns.registry import LegoSource, Registry
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.domain.names import parse_identifier
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner
 from tests.parts.faults import Answer, fault_proxy
 from tests.parts.route53 import route53

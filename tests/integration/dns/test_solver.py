@@ -25,7 +25,7 @@ from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
 from acme_manager.dns.wire import Server, ask
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge, Trace
+from acme_manager.ports.challenges import Challenge, Trace
 from tests.integration.dns.servers import Impatient, config, environ, reply, scripted
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import PATIENCE, free_port

@@ -15,7 +15,7 @@ from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.dns.wire import Server, ServerAnswer
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.servers import Impatient, environ
 from tests.integration.dns.servers import config as dns_config
 from tests.parts.bind import bind

@@ -17,7 +17,7 @@ from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.issuers.solvers import HttpChallenges
 from acme_manager.services.preflight.dns import look_at_challenge

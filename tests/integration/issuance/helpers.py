@@ -23,7 +23,9 @@ from acme_manager.domain.keys import KeyType, PrivateKey, make_csr, make_key
 from acme_manager.domain.names import parse_identifier
 from acme_manager.issuance.account_store import AccountPlace
 from acme_manager.issuance.issuer import AcmeIssuer, open_issuer
-from acme_manager.ports import Challenge, IssuedChain, OrderRequest, PlacedOrder, Solver, Step, Storage, Trace
+from acme_manager.ports.challenges import Challenge, Solver, Trace
+from acme_manager.ports.issuance import IssuedChain, OrderRequest, PlacedOrder, Step
+from acme_manager.ports.storage import Storage
 from acme_manager.util.clock import SystemClock
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage

@@ -19,7 +19,8 @@ from acme_manager.domain.keys import describe
 from acme_manager.errors import AccountRefused, IssuanceFailed, IssuerUnavailable
 from acme_manager.issuance.account_store import new_key
 from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports import Challenge, Step, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.issuance import Step
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import ACCOUNT, DnsSolver, Record, SystemClock, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv

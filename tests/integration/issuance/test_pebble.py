@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from acme_manager.domain.keys import KeyType, belong_together, describe, key_to_pem, make_key, split_chain
 from acme_manager.errors import DirectoryUnavailable, IssuanceFailed, IssuerUnavailable
 from acme_manager.issuance.documents import root_name
-from acme_manager.ports import PlacedOrder, Step
+from acme_manager.ports.issuance import PlacedOrder, Step
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import DnsSolver, HttpSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv

@@ -10,7 +10,7 @@ import trio
 from acme_manager.domain.keys import belong_together
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.issuer import AcmeIssuer
-from acme_manager.ports import OrderRequest, PlacedOrder, Step
+from acme_manager.ports.issuance import OrderRequest, PlacedOrder, Step
 from tests.fakes.order import obtain
 from tests.integration.issuance.helpers import DnsSolver, Record, issue, make_request, opened
 from tests.parts.challtestsrv import challtestsrv

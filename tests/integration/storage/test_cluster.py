@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StaleVersion
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.storage import keys
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.contracts.conftest import folder, held

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageUnavailable
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.concurrency import together
 from tests.integration.site import case, eventually

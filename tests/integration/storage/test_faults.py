@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import VaultConfig
 from acme_manager.domain import formats
 from acme_manager.errors import RecordTooLarge, StaleVersion, StorageUnavailable
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import relay_to

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.storage.login import KnownCredentials, SecretIdLife
 from acme_manager.storage.vault import VaultStorage, open_vault
 from acme_manager.util.concurrency import together

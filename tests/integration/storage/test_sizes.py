@@ -19,7 +19,7 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import parse_csr
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.sizes import CSR, LABELS, LIST, LIST_TEXT, NAMES, NAMES_TEXT, SECRET, SELECTION_TEXT, SERIALS
-from acme_manager.ports import PlacedOrder
+from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.node import open_ring
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.services.orders.records import OrderRecord, OrderRecords

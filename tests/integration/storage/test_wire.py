@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.config.model import Common, Config
 from acme_manager.errors import StorageDenied, StorageUnavailable
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import Reply, fake_vault

@@ -17,7 +17,9 @@ from acme_manager.domain.keys import certificate_id, fingerprint, split_chain
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable, Problem
-from acme_manager.ports import Challenge, Clock, IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, RenewalInfo
 from tests.fakes.ca import MemoryCa
 from tests.fakes.limits import LetsEncrypt
 from tests.simulation.lifecycle.book import Book, Leaf

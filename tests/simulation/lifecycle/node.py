@@ -9,7 +9,7 @@ import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Common
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.services.renewal.ari import AriPolling
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals

@@ -8,7 +8,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from acme_manager.domain.ca_hierarchy import Authority
-from acme_manager.ports import Trust
+from acme_manager.ports.issuance import Trust
 from acme_manager.services.private_ca.administration import Revoked
 from acme_manager.services.private_ca.publication import Published
 from tests.unit.domain.test_pem_files import made, pem

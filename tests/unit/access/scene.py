@@ -31,7 +31,7 @@ from acme_manager.domain.session import Identity
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import EVERY_SCOPE, Scope, Token, bearer_value, hash_secret
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports import Trust
+from acme_manager.ports.issuance import Trust
 from acme_manager.services.access.tokens import mark
 from acme_manager.services.activity.host_reports import HOSTS
 from acme_manager.web.viewer import COOKIE

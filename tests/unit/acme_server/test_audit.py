@@ -15,7 +15,7 @@ from acme_manager.domain.audit import AuditRecord, AuditSearch
 from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, make_key
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.ports import Clock
+from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import background
 from tests.unit.acme_server.world import Client, House, csr_for, open_house
 

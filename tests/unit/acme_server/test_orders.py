@@ -14,7 +14,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, belong_together, der_integer, make_key, parse_csr
 from acme_manager.errors import StorageUnavailable
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.ca import MemoryCa

@@ -34,7 +34,7 @@ from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
 from acme_manager.errors import BudgetSpent, DirectoryUnavailable, IssuerRateLimited, Problem
 from acme_manager.issuance.jws import AccountKey
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.parts.old_csr import old_csr

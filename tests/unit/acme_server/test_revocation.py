@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from structlog.testing import capture_logs
 
 from acme_manager.acme_server.jws import decoded
+from acme_manager.domain.access import Access
 from acme_manager.domain.bulk_operation import OperationKind
-from acme_manager.domain.certificate import Access, CertificateId
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.condition import Code
 from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import KeyType, certificate_id, der_integer, make_key

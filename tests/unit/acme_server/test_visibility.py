@@ -7,7 +7,8 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.certificate import EVERYTHING, CertificateParams
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.condition import Code
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from acme_manager.domain.certificate import Access
+from acme_manager.domain.access import Access
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed, Problem, RateLimited
 from tests.unit.api.world import open_api

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.token import Scope
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.served import Follower

@@ -3,7 +3,7 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock
 
-from acme_manager.domain.certificate import Access
+from acme_manager.domain.access import Access
 from acme_manager.errors import NoQuorum, StorageUnavailable
 from tests.unit.api.served import Follower
 from tests.unit.api.world import ADMIN, open_api

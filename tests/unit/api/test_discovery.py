@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.certificate import EVERYTHING
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
 from tests.unit.domain.test_pem_files import made, pem

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from acme_manager.domain.certificate import EVERYTHING
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, bearer_value, hash_secret, token_from_json
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable

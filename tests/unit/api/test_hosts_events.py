@@ -9,7 +9,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from acme_manager.api.hypercorn_connection import ConnectionTimeouts
-from acme_manager.domain.certificate import Access, Certificate, digest_of
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate, digest_of
 from acme_manager.domain.token import Scope
 from tests.unit.api.served import SOON, open_server
 from tests.unit.api.world import Api, open_api

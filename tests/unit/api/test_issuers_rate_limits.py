@@ -8,7 +8,7 @@ import pytest
 from acme_manager.api.issuers import _remaining
 from acme_manager.config.model import Common
 from acme_manager.domain.certificate import Certificate
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import ALICE
 

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from quart import Response
 
 from acme_manager.api.listing import SORTABLE
-from acme_manager.domain.certificate import Access, Certificate, certificate_to_json
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate, certificate_to_json
 from acme_manager.domain.go_json import encode
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_time

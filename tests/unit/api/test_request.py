@@ -12,9 +12,9 @@ import attrs
 import pytest
 import structlog.testing
 
+from acme_manager.config.key_rotation import Replacement
 from acme_manager.domain.times import milliseconds
 from acme_manager.domain.token import Scope, hash_secret, split_bearer
-from acme_manager.services.runtime.settings import Replacement
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import token_wish

@@ -28,7 +28,7 @@ from acme_manager.config.model import Flags
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls import any_server
-from acme_manager.util.concurrency import open_listeners
+from acme_manager.util.sockets import open_listeners
 from tests.integration.site import eventually
 from tests.parts.program import free_port
 from tests.unit.api.served import SOON, no_names, open_server, serving

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from acme_manager.api.request import HOP
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, open_api

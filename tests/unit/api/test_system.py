@@ -9,7 +9,7 @@ from openapi_spec_validator import validate
 from trio.testing import MockClock
 
 from acme_manager.domain.names import parse_identifier
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from acme_manager.services.health.readiness import Findings, Health
 from tests.unit.api.world import ADMIN, open_api
 

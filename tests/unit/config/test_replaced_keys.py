@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from itertools import pairwise
 
+from acme_manager.config.key_rotation import Replaced, ended, valid_keys, with_replacement
 from acme_manager.config.model import ApiKey
-from acme_manager.services.runtime.settings import Replaced, ended, valid_keys, with_replacement
 from tests.unit.services.world import NOW
 
 DAY = timedelta(days=1)

@@ -16,7 +16,7 @@ from trio.testing import MockClock
 from acme_manager.dev.folder import DevFailed, DevState, Folder
 from acme_manager.dev.run import ApiClient, OpenBao, Trail, banner, describe
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 
 OURS = CertificateId("dev", "dev", "demo.example.test")
 OTHER = CertificateId("dev", "dev", "other.example.test")

@@ -28,7 +28,8 @@ from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.domain.causes import classify
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest
-from acme_manager.ports import Challenge, Versioned
+from acme_manager.ports.challenges import Challenge
+from acme_manager.ports.storage import Versioned
 from tests.fakes.storage import MemoryStorage
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.services.world import FixedClock

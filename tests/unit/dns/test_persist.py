@@ -14,7 +14,7 @@ from acme_manager.dns.challenge import challenge_name, split_method
 from acme_manager.dns.persist import PersistRecord, PersistSolver
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from tests.fakes.dns import MemoryLookup
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)

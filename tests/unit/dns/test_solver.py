@@ -17,7 +17,7 @@ from acme_manager.dns.registry import BuiltIn, Registry
 from acme_manager.dns.solver import CLEANUP_SECONDS, REMOVAL_SECONDS, DnsMetrics, DnsSolver, DnsSolvers
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed, InvalidRequest
-from acme_manager.ports import Challenge
+from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
 

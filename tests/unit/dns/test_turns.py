@@ -23,7 +23,7 @@ from acme_manager.dns.registry import BuiltIn, Registry
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.dns.wire import Server
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import Trace
+from acme_manager.ports.challenges import Trace
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider

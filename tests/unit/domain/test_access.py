@@ -3,7 +3,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import API, EVERYTHING, OWNER, Access, Certificate
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import API, OWNER, Certificate
 
 ONE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example, Bücher.example")
 

@@ -4,8 +4,8 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.access import Access, compared_name
 from acme_manager.domain.certificate import (
-    Access,
     Certificate,
     CertificateId,
     StoredCertificate,
@@ -13,7 +13,6 @@ from acme_manager.domain.certificate import (
     certificate_from_json,
     certificate_from_text,
     certificate_to_json,
-    compared_name,
     digest_of,
     foreign_fields,
     name_for,

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.certificate import NOBODY, Access, Certificate
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import NOBODY, Certificate
 from acme_manager.domain.times import format_time, milliseconds
 from acme_manager.domain.token import (
     NEVER,

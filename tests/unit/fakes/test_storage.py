@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from acme_manager.errors import StorageUnavailable
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from tests.fakes.storage import MemoryStorage
 
 

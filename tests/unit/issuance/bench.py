@@ -17,7 +17,9 @@ from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.account_store import AccountPlace
 from acme_manager.issuance.issuer import AcmeIssuer, open_issuer
-from acme_manager.ports import Challenge, IssuedChain, OrderRequest, PlacedOrder, Step, Storage, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.issuance import IssuedChain, OrderRequest, PlacedOrder, Step
+from acme_manager.ports.storage import Storage
 from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.fake_ca import BASE, NOW, FakeCa

@@ -17,7 +17,7 @@ from trio.testing import MockClock
 from acme_manager.domain.keys import certificate_id
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.issuance.documents import UnreadableResponse, read_renewal_info
-from acme_manager.ports import RenewalInfo
+from acme_manager.ports.issuance import RenewalInfo
 from tests.unit.issuance.bench import issue, make_request, opened
 from tests.unit.issuance.fake_ca import FakeCa, problem
 from tests.unit.issuance.habits import Answer, Habits, refusal

@@ -12,7 +12,7 @@ from acme_manager.domain import formats
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import AccountRefused
 from acme_manager.issuance.account_store import AccountRecord, Registration, new_key, record_to_json
-from acme_manager.ports import PlacedOrder
+from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, opened
 from tests.unit.issuance.fake_ca import BASE, HMAC, KID, NOW, FakeCa

@@ -19,7 +19,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.keys import KeyType, belong_together, make_key, split_chain
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
-from acme_manager.ports import PlacedOrder
+from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.clock import elapsed
 from tests.unit.issuance.bench import MemorySolver, issue, make_request, opened
 from tests.unit.issuance.fake_ca import BASE, NOW, FakeCa, problem

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.keys import KeyType, belong_together, key_to_pem, make_key
 from acme_manager.errors import AccountRefused, DnsFailed, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
-from acme_manager.ports import IssuerFacts, PlacedOrder
+from acme_manager.ports.issuance import IssuerFacts, PlacedOrder
 from tests.unit.issuance.bench import MemorySolver, issue, make_request, opened
 from tests.unit.issuance.fake_ca import BASE, FakeCa, as_response, problem
 from tests.unit.issuance.habits import Answer, Habits, refusal

@@ -21,7 +21,7 @@ from acme_manager.domain.names import parse_san
 from acme_manager.errors import IssuanceFailed
 from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
-from acme_manager.ports import OrderRequest
+from acme_manager.ports.issuance import OrderRequest
 from acme_manager.util.clock import SystemClock
 
 KEY, NAME = make_key(KeyType.EC256), x509.Name([])

@@ -17,7 +17,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from acme_manager.config.flags import MEMBERLIST_FLAGS, PREFIX, Flags
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.ring import directory
 from acme_manager.ring.directory import NodeRecord
 from acme_manager.ring.election.fence import Fence, fence_to_json

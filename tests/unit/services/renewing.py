@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Common
 from acme_manager.domain.budget import WantedOrder
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.renewal.ari import AriPolling, note_moved
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals

@@ -10,7 +10,8 @@ import trio
 import trio.testing
 
 from acme_manager.config.model import Common
-from acme_manager.domain.certificate import EVERYTHING, Access, CertificateId
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.request import Reason
 from acme_manager.domain.token import Scope, Token, hash_secret
 from acme_manager.errors import (

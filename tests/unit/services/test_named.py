@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 import trio
 
-from acme_manager.domain.certificate import Access, Certificate
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate
 from acme_manager.services.state import tables
 from acme_manager.services.state.state import State
 from acme_manager.util import concurrency

@@ -22,7 +22,8 @@ from acme_manager.domain.rate_limits import PRESETS
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, hash_secret
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
-from acme_manager.ports import Clock, Storage
+from acme_manager.ports.clock import Clock
+from acme_manager.ports.storage import Storage
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.activity.counters import Counters

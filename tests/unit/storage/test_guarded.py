@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from acme_manager.errors import WrongStorage
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from acme_manager.storage.guarded import GuardedStorage
 from tests.fakes.single_node import SingleStorage
 from tests.fakes.storage import MemoryStorage

@@ -5,7 +5,8 @@ from itertools import islice
 import structlog
 from structlog.testing import capture_logs
 
-from acme_manager.util.backoff import Pauses, Told
+from acme_manager.observability.deduplication import Told
+from acme_manager.util.backoff import Pauses
 
 
 def test_pauses_grow_up_to_the_longest_one_and_stay_there() -> None:

@@ -8,7 +8,8 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from acme_manager.util.concurrency import ExpiringCache, Turn, background, in_folder, leaves, lone_error, together
+from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.concurrency import Turn, background, in_folder, leaves, lone_error, together
 from tests.parts.program import PATIENCE
 
 

@@ -11,7 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.config.model import UiConfig
-from acme_manager.domain.certificate import EVERYTHING, Certificate
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.times import milliseconds, rfc3339

@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager
 import attrs
 
 from acme_manager.api.forward import Waits
-from acme_manager.domain.certificate import EVERYTHING, CertificateId, StoredCertificate
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.request import Reason
 from acme_manager.domain.token import Scope

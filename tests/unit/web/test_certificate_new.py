@@ -15,7 +15,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerRateLimited, StorageUnavailable
-from acme_manager.ports import IssuerFacts
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.certificates.choices import RequestChoices
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns

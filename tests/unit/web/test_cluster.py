@@ -8,7 +8,7 @@ from typing import Any, cast
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, NoQuorum, NotFound
 from acme_manager.services.alerts.system import troubles
-from acme_manager.services.health.monitors import NodeWatch
+from acme_manager.services.health.node_status import NodeWatch
 from acme_manager.services.health.readiness import Findings
 from acme_manager.services.leader.differences import Resync
 from acme_manager.services.runtime.settings import Settings

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio.testing
 
-from acme_manager.domain.certificate import EVERYTHING
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.errors import Outdated
 from acme_manager.web.forms import Form, based_on, check_basis
 from tests.unit.web.browser import administrator, owner

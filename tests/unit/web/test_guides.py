@@ -10,7 +10,8 @@ import yaml
 from msgspec.structs import replace
 
 from acme_manager.agent.config.load import load_client
-from acme_manager.domain.certificate import API, EVERYTHING, OWNER, Certificate, quoted
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import API, OWNER, Certificate, quoted
 from acme_manager.domain.chain import Link
 from acme_manager.domain.service_snippets import FOLDER
 from acme_manager.domain.token import Scope

@@ -15,7 +15,8 @@ import pytest
 from acme_manager.api.tls import Tls
 from acme_manager.build import AgentPackages
 from acme_manager.config.model import Flags, TlsConfig
-from acme_manager.domain.certificate import EVERYTHING, Certificate
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.web.page import TLS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from acme_manager.domain.certificate import EVERYTHING
+from acme_manager.domain.access import EVERYTHING
 from acme_manager.domain.host_report import Report
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries

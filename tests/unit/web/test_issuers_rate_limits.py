@@ -6,7 +6,7 @@ import attrs
 
 from acme_manager.config.model import Common
 from acme_manager.domain.certificate import Certificate
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE
 from tests.unit.web.browser import Browser, administrator, owner

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import urlencode
 
-from acme_manager.domain.certificate import Access, stored_to_json
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import stored_to_json
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
 from tests.unit.services.world import ALICE, wish

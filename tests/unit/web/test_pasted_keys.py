@@ -7,7 +7,7 @@ import base64
 import structlog.testing
 import trio.testing
 
-from acme_manager.domain.certificate import Access
+from acme_manager.domain.access import Access
 from acme_manager.domain.keys import KeyType, key_to_pem, make_csr, make_key
 from acme_manager.domain.names import parse_identifier
 from tests.unit.api.test_pasted_keys import everything

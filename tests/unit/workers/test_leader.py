@@ -8,7 +8,7 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from acme_manager.domain.times import milliseconds
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from acme_manager.util.concurrency import background
 from acme_manager.workers.leader import LeaderTasks
 from tests.unit.services.cleaning import WEB, open_cleaning, put, secret

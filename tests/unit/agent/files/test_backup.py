@@ -15,7 +15,7 @@ from acme_manager.agent.files.backup import Backup, BackupRefused
 from acme_manager.agent.files.formats import new_key, read_key, signing_request
 from acme_manager.domain.certificate import Certificate, StoredCertificate, quoted, stored_to_json
 from acme_manager.errors import StaleVersion, StorageUnavailable
-from acme_manager.ports import Storage
+from acme_manager.ports.storage import Storage
 from tests.fakes.storage import MemoryStorage
 
 NOW = datetime(2026, 11, 24, tzinfo=UTC)

@@ -4,7 +4,7 @@ import attrs
 
 from acme_manager.config.model import ApiKey, Common
 from acme_manager.domain.audit import AuditSearch
-from acme_manager.services.access.wiring import KeyChanges
+from acme_manager.services.access.api_key_audit import KeyChanges
 from acme_manager.util.concurrency import background
 from tests.unit.services.world import open_world
 

@@ -14,7 +14,7 @@ import trio.testing
 from acme_manager.domain.token import Token, token_to_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, OutcomeUnknown, StorageUnavailable
 from acme_manager.services.leader.differences import Resync
-from acme_manager.services.leader.reconciler import TokenReconciler
+from acme_manager.services.leader.token_reconciler import TokenReconciler
 from tests.unit.services.world import World, open_world, token_wish
 
 BUSY = StorageUnavailable("busy")

@@ -11,7 +11,7 @@ from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.wire import Server, ServerAnswer
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.errors import DnsFailed, IssuanceFailed, Problem
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
 from acme_manager.util.concurrency import background
 from tests.fakes.dns import MemoryLookup, memory_dns

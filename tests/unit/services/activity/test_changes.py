@@ -11,10 +11,11 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager.domain.certificate import Access, Certificate, digest_of
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate, digest_of
 from acme_manager.domain.times import format_time
 from acme_manager.domain.token import Token
-from acme_manager.services.activity.signals import Changes
+from acme_manager.services.activity.long_poll import Changes
 from acme_manager.services.state.state import State
 from acme_manager.util import concurrency
 from tests.fakes.single_node import SingleNode

@@ -11,7 +11,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.activity.counters import CREATED, EVENTS, RENEWED, REVOKED, Counters, Labels
 from acme_manager.services.state.state import State

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.sizes import ENTRY
-from acme_manager.services.health.monitors import NodeWatch
+from acme_manager.services.health.node_status import NodeWatch
 from acme_manager.services.runtime.settings import Settings
 from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode

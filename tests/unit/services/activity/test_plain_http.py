@@ -7,7 +7,7 @@ from datetime import timedelta
 import trio
 from prometheus_client import CollectorRegistry
 
-from acme_manager.services.activity.fetches import PlainHttp
+from acme_manager.services.activity.plain_http import PlainHttp
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
 

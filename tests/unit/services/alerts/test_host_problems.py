@@ -7,7 +7,7 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import EVERYTHING, Access
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.host_report import HostUse, Installed, Report, Served
 from acme_manager.domain.runbook import entry_of

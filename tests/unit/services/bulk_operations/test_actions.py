@@ -28,7 +28,7 @@ from acme_manager.errors import (
     Problem,
     StorageUnavailable,
 )
-from acme_manager.ports import RenewalInfo
+from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.storage import keys
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.bulk_operation import Operation, OperationKind, Selector
-from acme_manager.domain.certificate import EVERYTHING, Access, CertificateId
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.condition import Code
 from acme_manager.domain.condition_rules import condition
 from acme_manager.domain.host_report import Installed, Served

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.config.model import Common
-from acme_manager.domain.certificate import EVERYTHING, Access, Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.access import EVERYTHING, Access
+from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.keys import KeyType, PrivateKey, belong_together, make_csr, make_key, split_chain
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.request import Reason
@@ -33,7 +34,7 @@ from acme_manager.errors import (
     RecordTooLarge,
     StorageUnavailable,
 )
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import REMOVED
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed

@@ -10,7 +10,8 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.certificate import EVERYTHING, CertificateId
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import (

@@ -11,7 +11,7 @@ import pytest
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.issued import serials_of
-from acme_manager.ports import Versioned
+from acme_manager.ports.storage import Versioned
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, open_world, wish

@@ -12,7 +12,8 @@ import pytest
 import trio
 import trio.testing
 
-from acme_manager.domain.certificate import EVERYTHING, CertificateId, StoredCertificate
+from acme_manager.domain.access import EVERYTHING
+from acme_manager.domain.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.request import Reason
 from acme_manager.errors import (
     CertificateNotFound,
@@ -23,7 +24,7 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.certificates.revocation import Unrevoked
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage

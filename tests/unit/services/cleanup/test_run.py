@@ -15,7 +15,7 @@ from acme_manager.domain.host_report import Installed, Report, Served
 from acme_manager.domain.keys import describe
 from acme_manager.domain.token import token_to_secret
 from acme_manager.errors import InvalidRequest, IssuerUnavailable, NotLeader, StorageDenied, StorageUnavailable
-from acme_manager.ports import Versioned, VersionInfo
+from acme_manager.ports.storage import Versioned, VersionInfo
 from acme_manager.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage

@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import EVERYTHING, Access
+from acme_manager.domain.access import EVERYTHING, Access
 from acme_manager.domain.discovery import DAY, WEB_UI, Findings, Found, Verdict, judge
 from acme_manager.domain.formats import CALM_OPERATIONS
 from acme_manager.domain.host_report import Report

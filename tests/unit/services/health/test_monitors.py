@@ -25,11 +25,11 @@ from trio.testing import MockClock
 from acme_manager.config.model import Common, Flags, IssuerConfig, TlsConfig
 from acme_manager.observability.recent_warnings import memory
 from acme_manager.services.alerts.system import own_troubles, troubles
+from acme_manager.services.health.clock import ClockWatch
+from acme_manager.services.health.file_expiry import ExpiryWatch
 from acme_manager.services.health.monitors import (
     ABSENT,
     ROLLOUT,
-    ClockWatch,
-    ExpiryWatch,
     Lasting,
     absent_members,
     differing_issuers,

@@ -12,7 +12,8 @@ import trio.testing
 
 from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
 from acme_manager.errors import Complaint, ConfigInvalid, InvalidRequest, IssuanceFailed, StorageUnavailable
-from acme_manager.ports import Issuer, Solver
+from acme_manager.ports.challenges import Solver
+from acme_manager.ports.issuance import Issuer
 from acme_manager.services.issuers.issuers import IssuerKeeper, Issuers
 from acme_manager.services.issuers.solvers import HttpChallenges
 from acme_manager.util.concurrency import background

@@ -19,7 +19,8 @@ from acme_manager.domain.request import Finding
 from acme_manager.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest
 from acme_manager.http01.s3 import object_url, settled
 from acme_manager.http01.store import StoreSolver
-from acme_manager.ports import Challenge, IssuerFacts, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.issuers.solvers import DnsMethods, HttpChallenges, TlsChallenges, store_solver
 from tests.fakes.ca import MemoryCa

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.config.model import Common
-from acme_manager.domain.certificate import Access
+from acme_manager.domain.access import Access
 from acme_manager.domain.team import Team
 from acme_manager.errors import (
     CertificateNotFound,
@@ -20,10 +20,11 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports import Versioned
-from acme_manager.services.leader import reconciler as module
+from acme_manager.ports.storage import Versioned
+from acme_manager.services.leader import persisted_entries
 from acme_manager.services.leader.differences import Resync
-from acme_manager.services.leader.reconciler import KeptEntries, StatePreload
+from acme_manager.services.leader.persisted_entries import KeptEntries
+from acme_manager.services.leader.preload import StatePreload
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import background
@@ -460,7 +461,7 @@ async def test_what_somebody_has_edited_does_no_harm(storage: MemoryStorage, tex
 async def test_what_does_not_fit_into_a_secret_is_left_out(
     storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_MOST", 60)
+    monkeypatch.setattr(persisted_entries, "_MOST", 60)
     await node(storage, a="1" * 20, b="2" * 20, c="3" * 20).save()
     later = node(storage)
     await later.restore()

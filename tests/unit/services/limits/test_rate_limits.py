@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.config.model import Common
-from acme_manager.domain.certificate import Access, Certificate
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import (
     CertificateExists,
     IssuanceFailed,
@@ -19,7 +20,7 @@ from acme_manager.errors import (
     RateLimited,
     StorageUnavailable,
 )
-from acme_manager.ports import Step
+from acme_manager.ports.issuance import Step
 from acme_manager.services.limits.rate_limits import RateLimits
 from tests.unit.services.world import ALICE, MovableClock, World, open_world
 

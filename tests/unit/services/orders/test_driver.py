@@ -9,7 +9,8 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.errors import IssuanceFailed
-from acme_manager.ports import Challenge, PlacedOrder, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.ca import MemoryCa
 from tests.unit.issuance.bench import MemorySolver, issue
 

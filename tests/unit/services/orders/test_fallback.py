@@ -26,7 +26,8 @@ from acme_manager.errors import (
     Problem,
     StorageUnavailable,
 )
-from acme_manager.ports import IssuerFacts, OrderRequest, Trace
+from acme_manager.ports.challenges import Trace
+from acme_manager.ports.issuance import IssuerFacts, OrderRequest
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage

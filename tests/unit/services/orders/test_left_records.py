@@ -17,7 +17,7 @@ from acme_manager.dns.propagation import Propagation
 from acme_manager.dns.registry import BuiltIn, Registry
 from acme_manager.dns.solver import DnsMetrics, DnsSolvers
 from acme_manager.errors import DnsFailed
-from acme_manager.ports import PlacedOrder
+from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.open_orders import LeftRecords
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.storage import MemoryStorage

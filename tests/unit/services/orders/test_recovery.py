@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate, StoredCertificate
-from acme_manager.ports import PlacedOrder
+from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.orders.recovery import Fate, fate, replaced
 

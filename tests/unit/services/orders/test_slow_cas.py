@@ -20,7 +20,8 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
 from acme_manager.domain.order import AcmeStatus, CaOrder
 from acme_manager.errors import IssuerUnavailable, OperationInProgress, OrderUnderWay, Problem, StorageUnavailable
-from acme_manager.ports import Challenge, IssuerFacts, OrderRequest, Trace
+from acme_manager.ports.challenges import Challenge, Trace
+from acme_manager.ports.issuance import IssuerFacts, OrderRequest
 from acme_manager.services.activity.attempts import RUNNING
 from tests.fakes.ca import MemoryCa
 from tests.fakes.clock import elapsed

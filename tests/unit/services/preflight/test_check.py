@@ -25,7 +25,7 @@ from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.request import Finding
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Complaint, ConfigInvalid, DnsFailed, IssuerUnavailable
-from acme_manager.ports import IssuerFacts, Step
+from acme_manager.ports.issuance import IssuerFacts, Step
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.preflight.check import ChallengesAhead, Preflight
 from tests.fakes.ca import MemoryCa

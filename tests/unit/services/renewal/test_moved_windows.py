@@ -13,7 +13,7 @@ from acme_manager.domain.alerts import Ledger, Message, advance, due
 from acme_manager.domain.encoding import b64
 from acme_manager.domain.keys import der_integer
 from acme_manager.domain.renewal_plan import RenewalState, Suggestion
-from acme_manager.ports import RenewalInfo
+from acme_manager.ports.issuance import RenewalInfo
 from acme_manager.services.notifications.dispatcher import Teller
 from acme_manager.services.renewal.ari import moved_windows
 from acme_manager.util.concurrency import background

@@ -16,7 +16,8 @@ from acme_manager.domain.keys import split_chain
 from acme_manager.domain.renewal_plan import RenewalState, Suggestion
 from acme_manager.domain.times import parse_time
 from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, Problem
-from acme_manager.ports import IssuerFacts, RenewalInfo, Versioned
+from acme_manager.ports.issuance import IssuerFacts, RenewalInfo
+from acme_manager.ports.storage import Versioned
 from acme_manager.services.renewal.renewals import Renewals
 from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.util.concurrency import background

@@ -13,7 +13,7 @@ import trio
 from acme_manager.domain.budget import WantedOrder
 from acme_manager.domain.times import parse_time
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, Problem
-from acme_manager.ports import RenewalInfo
+from acme_manager.ports.issuance import RenewalInfo
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.renewal.test_renewals import ID, kept
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing

@@ -5,7 +5,8 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from acme_manager.domain.certificate import Access, Certificate
+from acme_manager.domain.access import Access
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.request import TokenParams
 from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting

@@ -1,0 +1,19 @@
+"""The interface of the wall clock."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Protocol
+
+
+class Clock(Protocol):
+    """Wall-clock time. Monotonic time needs no port: tests already control `trio.current_time()`."""
+
+    def now(self) -> datetime:
+        """Return the current time, timezone-aware, in UTC. It may be wrong, and corrected a minute later."""
+
+    def passed(self) -> datetime:
+        """Return a time that has certainly passed, about a day ago: only what ended before that may be destroyed.
+
+        It is the start of 1970 until the process has run for a day.
+        """

@@ -1,0 +1,80 @@
+"""The interface of the versioned key-value store."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Protocol
+
+import attrs
+import msgspec
+
+
+@attrs.frozen
+class Versioned:
+    """The value of a secret, and its version number.
+
+    `value` is None if there is nothing to read: never written, deleted or destroyed. The newest `version` is what the
+    next `put` must expect; it is 0 for a key that was never written.
+    """
+
+    value: Mapping[str, Any] | None = attrs.field(repr=False)
+    version: int
+
+
+class VersionInfo(msgspec.Struct, frozen=True):
+    """One version in a secret's history."""
+
+    version: int
+    created: datetime
+    deleted: bool
+    destroyed: bool
+
+
+class Storage(Protocol):
+    """A key-value store with versions and check-and-set, such as Vault's KV v2.
+
+    Keys are paths without a leading slash. Every method may raise StorageUnavailable (unreachable, sealed, too slow) or
+    StorageDenied (a capability is missing). A cancelled write may or may not have happened, so writes must be
+    repeatable.
+    """
+
+    async def get(self, key: str, version: int | None = None) -> Versioned:
+        """Read the newest version, or the given one. The result has the version that was read.
+
+        This process's own writes are never missing; those of other nodes may take a moment to show.
+        """
+
+    async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
+        """Read the newest version, whoever wrote it. Costs a write, so it also fails if storage only answers reads.
+
+        Use it before you conclude that something is gone which another node may have written. If what was the newest
+        version `recent` seconds ago will do, a write of this process since then saves that one.
+        """
+
+    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
+        """Write a new version and return its number.
+
+        Raises StaleVersion unless `expected` is the newest; from then on, `get` shows the one that is.
+        """
+
+    async def delete(self, key: str) -> None:
+        """Mark the newest version as deleted; it can be undeleted. A missing key is not an error."""
+
+    async def undelete(self, key: str, version: int) -> None:
+        """Make a version readable that was marked as deleted. One that is missing or destroyed is not an error."""
+
+    async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
+        """Return the full path of every key below a prefix, at any depth, sorted.
+
+        Deleted keys are included, purged ones are not. The folder `skip` is not read at all.
+        """
+
+    async def versions(self, key: str) -> Sequence[VersionInfo]:
+        """Return the history of a key, oldest first; empty if the key was never written or has been purged."""
+
+    async def destroy(self, key: str, versions: Sequence[int]) -> None:
+        """Permanently remove the values of these versions. Missing versions are not an error."""
+
+    async def purge(self, key: str) -> None:
+        """Destroy every version and forget the key. A missing key is not an error."""

@@ -1,0 +1,21 @@
+"""Creates the audit log, and registers the background tasks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from acme_manager.services.audit.log import Audit, AuditMetrics
+from acme_manager.services.runtime.dependencies import Base
+
+_UPKEEP_INTERVAL = 3600.0  # seconds
+
+
+def make_audit(base: Base) -> Audit:
+    """Make the log."""
+    context, duties = base.context, base.duties
+    audit = Audit(base, AuditMetrics(context.registry))
+    duties.follow(audit.following)
+    forget_old = partial(audit.forget_old, context.flags.audit_keep)
+    duties.always.run(audit.run, duties.leading.worker(_UPKEEP_INTERVAL, "audit upkeep", forget_old))
+    duties.terms.append(audit)
+    return audit

@@ -1,0 +1,85 @@
+"""Saves selected entries of the shared map to storage, so that they survive a restart of the whole cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+
+import attrs
+import msgspec
+import structlog
+
+from acme_manager.domain.sizes import SECRET
+from acme_manager.errors import (
+    StaleVersion,
+)
+from acme_manager.services.leader.retry import retry_forever
+from acme_manager.services.runtime.background_tasks import saved_at_the_end
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.storage import keys
+from acme_manager.storage.records import Records
+
+_log = structlog.get_logger(__name__)
+
+
+_MOST = SECRET - 16 * 1024  # bytes
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class KeptEntries:
+    """Entries of the shared map that decide who may do what, but change too often for a record each.
+
+    The map lasts as long as any node runs. So the leader writes them into a single record, at most twice a minute and
+    when the node stops, and the first leader of a cluster that starts anew reads that before it takes orders. A crash
+    of all nodes can lose the last half minute.
+
+    `prefixes` say which entries it keeps.
+    """
+
+    base: Base
+    prefixes: Sequence[str]
+    _written: Mapping[str, str] | None = attrs.field(default=None, init=False)
+
+    @property
+    def _records(self) -> Records[Mapping[str, str]]:
+        return self.base.records(
+            keys.KEPT_ENTRIES,
+            lambda record: msgspec.json.decode(str(record.get("entries")), type=dict[str, str]),
+            lambda entries: {"entries": json.dumps(entries)},
+        )
+
+    async def restore(self) -> None:
+        """Share what storage has, if this is a new cluster's first leader. Raises NotLeader, NoQuorum."""
+        found, _ = await retry_forever(self._records.get)
+        for key, value in (found or {}).items():
+            if key.startswith(tuple(self.prefixes)) and self.base.ring.get(key) is None:
+                self.base.ring.put(key, value.encode())
+
+    async def save(self) -> None:
+        """Write them if they have changed. Raises StorageUnavailable, StorageDenied."""
+        entries = self._entries()
+        while entries != self._written:
+            with suppress(StaleVersion):
+                await self._records.put(entries)
+                self._written = entries
+
+    async def lasting(self, saving: Callable[[], Awaitable[None]]) -> None:
+        """Run the loop that saves them regularly, and save them once more if the node stops. Never returns."""
+        self._written = None  # another leader may have written since
+        await saved_at_the_end(self.base.ring, self.save, saving)
+
+    def _entries(self) -> Mapping[str, str]:
+        found, size = dict[str, str](), 0
+        for prefix in self.prefixes:
+            for key, value in sorted(self.base.ring.items(prefix)):
+                size += len(json.dumps([key, value.decode()])) + 2
+                if size > _MOST:
+                    _log.warning(
+                        "cluster state (such as the list of revoked keys) is too large to save completely. No restart "
+                        "is needed, but never stop all nodes at once, or the unsaved part is lost",
+                        stored=len(found),
+                    )
+                    return found
+                found[key] = value.decode()
+        return found

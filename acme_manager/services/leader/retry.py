@@ -1,0 +1,35 @@
+"""Retries the storage reads that a new leader needs before it can work."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import structlog
+import trio
+
+from acme_manager.errors import (
+    AcmeManagerError,
+)
+from acme_manager.util.backoff import Pauses
+
+_log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+_PAUSES = Pauses(0.5, 10.0)
+
+
+async def retry_forever(step: Callable[[], Awaitable[T]]) -> T:
+    pauses = iter(_PAUSES)
+    while True:
+        try:
+            return await step()
+        except AcmeManagerError as error:
+            pause = next(pauses)
+            _log.error(
+                "can't load certificates and tokens from storage, will retry. Check that storage is reachable and "
+                "unsealed",
+                error=error,
+                retry_in=pause,
+            )
+            await trio.sleep(pause)

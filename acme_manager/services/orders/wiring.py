@@ -1,0 +1,46 @@
+"""Creates the services that process certificate orders, and registers the background tasks."""
+
+from __future__ import annotations
+
+from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
+from acme_manager.services.activity.host_reports import Reports
+from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.certificates.store import BeforeNew, CertificateStore
+from acme_manager.services.limits.wiring import LimitServices
+from acme_manager.services.orders.fallback import Fallback
+from acme_manager.services.orders.issuing import Issuing
+from acme_manager.services.orders.key_reuse import KeyReuse
+from acme_manager.services.orders.open_orders import LeftRecords, OpenOrders
+from acme_manager.services.orders.records import OrderRecords, Spool
+from acme_manager.services.runtime.dependencies import Base
+
+
+def make_issuing(
+    base: Base,
+    revocations: Revocations,
+    limits: LimitServices,
+    progress: IssuanceProgress,
+    attempts: Attempts,
+    before_new: BeforeNew,
+    reports: Reports,
+) -> Issuing:
+    """Make the path of an order."""
+    context, storage, prefix = base.context, base.storage, base.prefix
+    store = CertificateStore(storage, base.state, prefix, revocations.with_others, before_new)
+    return Issuing(
+        base=base,
+        store=store,
+        open_orders=OpenOrders(
+            base=base,
+            store=store,
+            order_records=OrderRecords(storage, prefix, base.ring.format),
+            revocations=revocations,
+            left_records=LeftRecords(solvers=context.solvers, storage=storage, clock=base.clock, prefix=prefix),
+        ),
+        spool=Spool(context.settings.common.rootpath_certificate),
+        budgets=limits.budgets,
+        progress=progress,
+        attempts=attempts,
+        fallback=Fallback(base),
+        key_reuse=KeyReuse(base.state, reports, revocations.versions.revoked),
+    )

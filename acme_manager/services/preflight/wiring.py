@@ -1,0 +1,20 @@
+"""Creates the preflight checks, and registers the background tasks."""
+
+from __future__ import annotations
+
+from acme_manager.services.access.authorization import Authorization
+from acme_manager.services.activity.attempts import Attempts
+from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.limits.wiring import LimitServices
+from acme_manager.services.preflight.check import ChallengesAhead, Preflight
+from acme_manager.services.runtime.dependencies import Base
+
+_AHEAD_INTERVAL = 6 * 3600.0  # seconds; a run looks up the names of some certificates in DNS
+
+
+def make_preflight(base: Base, attempts: Attempts, limits: LimitServices, authorization: Authorization) -> Preflight:
+    """Make the preflight checks of requests, and those of challenges that a CA will ask for again."""
+    dns, revoked = base.context.solvers, RevokedSerials(base.ring, base.clock)
+    ahead = ChallengesAhead(base=base, attempts=attempts, dns=dns)
+    base.duties.leading.every(_AHEAD_INTERVAL, "challenges ahead", ahead.run_once)
+    return Preflight(base=base, dns=dns, limits=limits, revoked=revoked, authorization=authorization)

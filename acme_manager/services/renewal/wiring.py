@@ -1,0 +1,50 @@
+"""Creates the renewal services, and registers the background tasks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import attrs
+
+from acme_manager.services.certificates.actions import Certificates
+from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.renewal.ari import AriPolling, CrlWorker, note_moved
+from acme_manager.services.renewal.plans import Plans
+from acme_manager.services.renewal.renewals import RenewalMetrics, Renewals
+from acme_manager.services.runtime.background_tasks import within
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.util.concurrency import Bell
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+class RenewalServices:
+    """When certificates are renewed, and what does that."""
+
+    plans: Plans
+    renewals: Renewals
+    check_crls: Bell  # has the leader look for revoked certificates now, and renew them
+
+
+def make_renewals(base: Base, certificates: Certificates, store: CertificateStore, budgets: Budgets) -> RenewalServices:
+    """Make the renewals."""
+    context, state, duties = base.context, base.state, base.duties
+    settings, clock, interval = context.settings, context.clock, context.flags.check_renewal_interval
+    plans, metrics = Plans(state, settings, clock), RenewalMetrics(context.registry)
+    renewals = Renewals(
+        state=state,
+        plans=plans,
+        ari=AriPolling(state, store, base.issuers, clock, partial(note_moved, base.ring, clock, metrics.moved)),
+        certificates=certificates,
+        budgets=budgets,
+        settings=settings,
+        clock=clock,
+        metrics=metrics,
+        interval=interval,
+    )
+    revoked, results = RevokedSerials(base.ring, clock), CrlWorker.counter(context.registry)
+    crls = CrlWorker(base=base, store=store, revoked=revoked, results=results)
+    renew = duties.leading.worker(interval, "renewal", renewals.run_once, renewals.bell)
+    duties.leading.run(within(renewals.open, renew), crls)
+    return RenewalServices(plans=plans, renewals=renewals, check_crls=crls.check_now)

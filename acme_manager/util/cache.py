@@ -1,0 +1,33 @@
+"""An in-memory cache with a time to live and a size limit."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+import trio
+
+V = TypeVar("V")
+
+
+class ExpiringCache(Generic[V]):
+    """Recent findings, by name. Entries live for `seconds`; beyond `size` entries, the oldest are dropped first."""
+
+    def __init__(self, seconds: float, size: int) -> None:
+        self._seconds, self._size = seconds, size
+        self._entries: dict[str, tuple[float, V]] = {}
+
+    def get(self, key: str) -> V | None:
+        """Return the cached value, or None."""
+        entry = self._entries.get(key)
+        return entry[1] if entry and trio.current_time() < entry[0] else None
+
+    def put(self, key: str, value: V) -> None:
+        """Cache a value, and restart its lifetime."""
+        self._entries.pop(key, None)
+        while len(self._entries) >= self._size:
+            del self._entries[next(iter(self._entries))]
+        self._entries[key] = (trio.current_time() + self._seconds, value)
+
+    def forget(self, key: str) -> None:
+        """Drop an entry that turned out to be wrong."""
+        self._entries.pop(key, None)
