@@ -8,14 +8,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from itertools import groupby
-from os.path import commonprefix
 from pathlib import Path
 from typing import Any
 
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.devices import DEVICES, READ, Device
+from acme_manager.agent.config.devices import DEVICES, Device
 from acme_manager.agent.config.model import CommonSection, Destination, WantedCertificate
 from acme_manager.agent.flags import ClientFlags
 from acme_manager.api.problem_kinds import ALL_KINDS
@@ -60,7 +59,6 @@ from scripts.manual import ROOT, Rows, Table, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
 _LIBRARIES = ("lego", "lexicon")
-_PREFIX = 9  # characters that are worth a word of their own
 KNOWN = {
     *("alidns", "azuredns", "desec", "digitalocean", "dnsimple", "duckdns", "exoscale", "gandiv5", "gcloud", "godaddy"),
     *("hetzner", "infoblox", "infomaniak", "inwx", "ionos", "linode", "namecheap", "netcup", "ovh", "porkbun"),
@@ -174,21 +172,23 @@ def _in_short(provider: ProviderInfo) -> str:
 
 
 def _programs(_present: Rows) -> Rows:
+    """Return the devices that have a destination program of their own."""
     rows = [
-        [one.name, one.tried, f"[`{one.program}`](destinations.md#{one.program})", one.limits]
-        for one in DEVICES
-        if not one.hook
+        [device.name, device.tried, f"[`{device.program}`](destinations.md#{device.program})", device.limits]
+        for device in DEVICES
+        if not device.hook
     ]
-    return [["device", "tried", "`program`", "limits"], *rows]
+    return [["Device", "Tested", "`program`", "Limits"], *rows]
 
 
 def _scripts(_present: Rows) -> Rows:
+    """Return the devices that a deploy hook of acme.sh delivers to."""
     rows = [
-        [f"{one.name} ({one.tried})" if one.tried != READ else one.name, f"`{one.hook}`", _variables(one), _limits(one)]
-        for one in DEVICES
-        if one.hook
+        [device.name, device.tried, f"`{device.hook}`", _variables(device), _limits(device)]
+        for device in DEVICES
+        if device.hook
     ]
-    return [["device", "`ACMESH_HOOK`", "variables", "limits"], *rows]
+    return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Limits"], *rows]
 
 
 def _limits(device: Device) -> str:
@@ -196,12 +196,9 @@ def _limits(device: Device) -> str:
 
 
 def _variables(device: Device) -> str:
-    """Return those that most people set, without what they all begin with."""
-    found = sorted((*device.needed, *device.usual), key=lambda one: ":" in one)
-    begin = commonprefix(found).rpartition("_")[0] + "_" if len(found) > 1 else ""  # noqa: RUF071 characters
-    short = begin if len(begin) > _PREFIX else ""
-    listed = ", ".join(f"`{one.removeprefix(short)}`" for one in found)
-    return f"`{short}`: {listed}" if short else listed
+    """Return the required and the commonly used variables; those with a suggested value come last."""
+    variables = sorted((*device.needed, *device.usual), key=lambda variable: ":" in variable)
+    return ", ".join(f"`{variable}`" for variable in variables)
 
 
 def _escaped(text: str) -> str:
@@ -247,8 +244,8 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
         "All others": _other_providers,
     },
     "docs/deployment/devices.md": {
-        "With a program of an agent nearby": _programs,
-        "With a script of acme.sh": _scripts,
+        "Devices with a destination program": _programs,
+        "Devices with an acme.sh deploy hook": _scripts,
     },
     "docs/reference/api-errors.md": {"Types of errors": _errors},
     "docs/reference/audit-events.md": {"Events of the audit log": _events},

@@ -99,7 +99,9 @@ def check_programs(system: System, pages: str) -> None:
 def _allow_our_names(system: System) -> None:
     """Set up the hook in the manual."""
     (hook,) = (
-        block.text for block in blocks("docs/reference/plugin-protocol.md") if block.heading == "Hooks" and block.run
+        block.text
+        for block in blocks("docs/reference/plugin-protocol.md")
+        if block.heading == "Pre-issuance hooks" and block.run
     )
     path = "/usr/local/bin/allowed"
     (system.root / path[1:]).write_text(hook)

@@ -13,7 +13,7 @@ import msgspec
 from acme_manager.agent.config.model import Destination
 from acme_manager.config.schema import misspelt
 
-MOCK, READ, REAL = "mock", "read", "yes"
+MOCK, READ, REAL = "mock", "no", "yes"  # the column "Tested" in the manual
 
 
 class Device(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ def _proxmox(name: str, hook: str) -> Device:
 
 DEVICES = (
     Device(
-        "any host with SSH and a shell",
+        "Any host with SSH and a shell",
         "ssh",
         tried=REAL,
         places=("KEY_PATH", "CERTIFICATE_PATH", "CHAIN_PATH", "FULLCHAIN_PATH"),
@@ -66,7 +66,7 @@ DEVICES = (
         apart=("REDFISH_CERTIFICATE",),
     ),
     Device(
-        "Kubernetes, a TLS secret",
+        "Kubernetes TLS Secret",
         "kubernetes",
         tried=REAL,
         places=("SECRET_NAME",),

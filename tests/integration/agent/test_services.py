@@ -1,4 +1,4 @@
-"""Services that people have, by the lines in docs/deployment/deploy-hooks.md, with the unit that we ship under a systemd of its own.
+"""Runs the services of docs/deployment/deploy-hooks.md as the page configures them, with the packaged systemd unit.
 
 It boots the files of this machine, below a layer in memory for everything that is written, and has no network.
 """
@@ -21,7 +21,12 @@ from tests.parts.program import find_program
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")
-CONFIG = "".join(block.text for block in blocks("docs/deployment/deploy-hooks.md") if block.language == "yaml")
+NOT_STARTED = ("Apache", "Tomcat and Java keystores")  # the headings of services that this test does not run
+CONFIG = "".join(
+    block.text
+    for block in blocks("docs/deployment/deploy-hooks.md")
+    if block.language == "yaml" and block.heading not in NOT_STARTED
+)
 FILES = re.findall(r"(?ms)^`(/\S+)`[^\n]*:\n\n```\n(.*?)^```", PAGE)
 UNIT = ROOT / "config/systemd/acme-manager-client.service"
 
