@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from scripts.packages import debian, pages, rpm, wheels
+from scripts.packages import debian, rpm, wheels
 from scripts.packages.package import Package
 
 _ENVIRONMENT = "home = /usr/bin\ninclude-system-site-packages = false\n"
@@ -47,7 +47,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     unit: str
     units: tuple[str, ...]
     shared: tuple[str, ...]
-    pages: tuple[str, ...]  # of the manual, as patterns
+    manual: tuple[str, ...]  # folders of the wheel: `docs` has the manual as Markdown, `manual` as a website
     next: str
 
     @property
@@ -68,7 +68,7 @@ SERVER, AGENT = PROGRAMS = (
         unit="acme-manager",
         units=("acme-manager.service", "acme-manager-backup.service", "acme-manager-backup.timer"),
         shared=("example.yml", "vault-policy.hcl", "alerts.yml", "dashboard.json"),
-        pages=("*.md",),
+        manual=("docs", "manual"),
         next="To set up this server: run acme-manager-server init, or the join command from `invite` on another node",
     ),
     Program(
@@ -77,7 +77,7 @@ SERVER, AGENT = PROGRAMS = (
         unit="acme-manager-client",
         units=("acme-manager-client.service",),
         shared=("example-client.yml",),
-        pages=("agent*.md", "command-line.md", "destinations.md", "services.md"),
+        manual=("docs",),
         next="To set up this host: run the install command from the Hosts page, or see `man acme-manager-client`",
     ),
 )
@@ -147,7 +147,8 @@ class Builder(msgspec.Struct, frozen=True, kw_only=True):
     def _shared(self, program: Program, share: Path) -> None:
         for name in program.shared:
             _copy(self.source / "config" / name, share / program.package / name)
-        pages.install(self.source / "docs", program.pages, program.shared, share / program.package / "docs")
+        for folder in program.manual:
+            _unpack_shared(self.wheel, folder, share / program.package)
         (share / "doc" / program.package).mkdir(parents=True)
         (share / "doc" / program.package / "docs").symlink_to(f"../../{program.package}/docs")
         generated = self.source / "config/share"
@@ -236,6 +237,18 @@ def unpack(wheel: Path, site: Path) -> None:
         for file in archive.infolist():
             if ".data/" not in file.filename and not file.filename.endswith(("/RECORD", "/WHEEL")):
                 Path(archive.extract(file, site)).chmod(file.external_attr >> 16)  # zipfile drops modes
+
+
+def _unpack_shared(wheel: Path, folder: str, target: Path) -> None:
+    """Copy a folder from `share/acme-manager` in the wheel into `target`."""
+    with zipfile.ZipFile(wheel) as archive:
+        for name in archive.namelist():
+            path = name.partition(".data/data/share/acme-manager/")[2]
+            if path.startswith(f"{folder}/"):
+                (target / path).parent.mkdir(parents=True, exist_ok=True)
+                (target / path).write_bytes(archive.read(name))
+    if not (target / folder).is_dir():
+        raise FileNotFoundError(f"{wheel.name} lacks '{folder}': install config/build.lock, and build the wheel again")
 
 
 def _description(control: Path) -> tuple[str, str]:

@@ -13,14 +13,16 @@ from packaging.utils import canonicalize_name
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = PROJECT["project"]["optional-dependencies"]
-SERVER = [*PROJECT["project"]["dependencies"], *PROJECT["build-system"]["requires"]]
+GROUPS = PROJECT["dependency-groups"]
+SERVER = [*PROJECT["project"]["dependencies"], *GROUPS["build"]]
 WANTED = {
-    "requirements.lock": [*SERVER, *(one for extra in EXTRAS.values() for one in extra)],
+    "requirements.lock": [*SERVER, *GROUPS["manual"], *(one for extra in EXTRAS.values() for one in extra)],
     "config/server.lock": SERVER,
     "config/embedded.lock": [*SERVER, *EXTRAS["embedded"]],
     "config/lego.lock": [*SERVER, *EXTRAS["lego"], *EXTRAS["lexicon"]],
     "config/lexicon.lock": [*SERVER, *EXTRAS["lexicon"]],
-    "config/agent.lock": [*PROJECT["dependency-groups"]["agent"], *PROJECT["build-system"]["requires"]],
+    "config/agent.lock": [*GROUPS["agent"], *GROUPS["build"]],
+    "config/build.lock": PROJECT["build-system"]["requires"],
 }
 
 
@@ -57,5 +59,5 @@ def test_a_debian_package_for_all_pythons_has_one_version_of_each_library(file: 
 def test_the_tools_for_a_release_are_locked_in_the_common_version() -> None:
     found, common = locked("config/release.lock"), locked("requirements.lock")
     assert {name: versions for name, versions in found.items() if common.get(name, versions) != versions} == {}
-    wanted = map(Requirement, PROJECT["dependency-groups"]["release"])
+    wanted = map(Requirement, [*GROUPS["release"], *GROUPS["manual"]])
     assert [str(one) for one in wanted if not found.get(canonicalize_name(one.name))] == []
