@@ -21,6 +21,7 @@ _OURS = Path(sys.prefix, "share", "acme-manager")
 _CHECKOUT = Path(__file__).parents[1]
 _FOLDERS = (_CHECKOUT / "config", _OURS)  # in a checkout, in any other installation
 _MANUAL = (_CHECKOUT / "docs", _OURS / "docs")
+_MANUAL_SITE = (_CHECKOUT / "build/manual/site", _OURS / "manual")
 _AGENT = (_CHECKOUT / "dist/agent", _OURS / "agent")
 _PARTS = _OURS / "parts.json"  # Debian packages and images have it: what to do for each part
 
@@ -58,6 +59,12 @@ def shipped(name: str) -> Path:
 def manual(page: str) -> Path:
     """Return where a page of `docs/` is in this installation."""
     return _find(page, _MANUAL) or Path("docs", page)
+
+
+def manual_site() -> Path | None:
+    """Return the folder with the manual as a website, or None if it has not been built."""
+    index = _find("index.html", _MANUAL_SITE)
+    return index.parent if index else None
 
 
 def _find(name: str, folders: Sequence[Path]) -> Path | None:

@@ -22,7 +22,7 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.domain }} expires in < 7 days"
           description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expires in {{ $value | humanize }} days, and its renewal is due. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-was-not-renewed-in-time'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # The time between renewal date and expiry is reserved for retries. The metric is the used share of that time.
       - alert: CertificateRenewalLate
@@ -34,7 +34,7 @@ groups:
         annotations:
           summary: "Renewal of certificate {{ $labels.domain }} is overdue"
           description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-was-not-renewed-in-time'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # The server can't renew these: nobody would fetch the result, and the key is on the client's host.
       - alert: AcmeClientLate
@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: "An ACME client has not renewed the certificate {{ $labels.domain }}"
           description: "The ACME client {{ $labels.client }} (owner {{ $labels.owner }}) should have renewed this certificate by now. Check the ACME client's log on its host. If the certificate is no longer needed, delete it."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#an-acme-client-has-not-renewed-its-certificate'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#an-acme-client-has-not-renewed-its-certificate'
 
       - alert: CertificateRenewalCritical
         expr: |
@@ -57,7 +57,7 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.domain }} is about to expire without having been renewed"
           description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-was-not-renewed-in-time'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       - alert: CertificateExpired
         expr: |
@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.domain }} has expired"
           description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expired at {{ $labels.expires }}. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-was-not-renewed-in-time'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # Covers every cause: a certificate, a CA, storage, a token, or a host that is offline.
       - alert: VisitorsNoticeSoon
@@ -80,7 +80,7 @@ groups:
         annotations:
           summary: "A certificate outage has begun, or is predicted within a day"
           description: "Time until clients get TLS errors unless somebody intervenes: {{ $value | humanizeDuration }}. Open the Overview page, or call GET /api/v1/forecast, to see the first affected certificate, the cause and the fix."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-outage-is-predicted'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-outage-is-predicted'
 
       # One alert per cause, not per certificate: when a CA or a DNS server fails, thousands of renewals do.
       - alert: RenewalsFailing
@@ -94,7 +94,7 @@ groups:
         annotations:
           summary: "Renewals at issuer {{ $labels.issuer }} are failing (cause: {{ $labels.cause }})"
           description: "{{ $value }} certificates from issuer {{ $labels.issuer }} have failed to renew at least twice in a row. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-was-not-renewed-in-time'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # Agents fetch new certificates within seconds if they are notified, otherwise within one interval.
       - alert: CertificateNotDeployed
@@ -109,7 +109,7 @@ groups:
         annotations:
           summary: "Certificate {{ $labels.domain }} is not deployed on all of its hosts"
           description: "{{ $value }} hosts still have an old certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}), or do not serve the installed certificate. Open the Hosts page to see the affected hosts and the fix for each, or call GET /api/v1/certificate/reports. On a host, run `acme-manager-client status`."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-certificate-is-not-deployed-on-all-of-its-hosts'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-is-not-deployed-on-all-of-its-hosts'
 
       # From the hosts' last reports, so this rule also fires when an agent has stopped.
       - alert: HostCrlExpiresSoon
@@ -124,7 +124,7 @@ groups:
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.host }} is about to expire"
           description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, sign a new CRL with the root key (`openssl ca -gencrl`), copy the file to the server, and import it with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-crl-on-a-host-is-about-to-expire'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       # From the agents' own metrics, so this rule also fires when all servers are down.
       - alert: AgentCrlExpiresSoon
@@ -137,7 +137,7 @@ groups:
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.instance }} is about to expire"
           description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, sign a new CRL with the root key (`openssl ca -gencrl`), copy the file to the server, and import it with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-crl-on-a-host-is-about-to-expire'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       - alert: PrivateKeyDisclosed
         expr: |
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: "The private key of {{ $labels.domain }} was exposed"
           description: "The key was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate: the server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then, on the certificate's page, revoke the earlier versions (certificates with the old key) that are still valid."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-private-key-may-be-compromised'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-private-key-may-be-compromised'
 
       # Detected from the CRLs of CAs that don't support ACME Renewal Information (ARI).
       - alert: RevokedByCa
@@ -160,7 +160,7 @@ groups:
         annotations:
           summary: "Issuer {{ $labels.issuer }} has revoked certificates"
           description: "The CA's CRL lists certificates that this server manages. The certificates are renewed automatically. To list them, search the leader's log for `certificate revoked by its CA`. Ask the CA for the reason. If a private key was compromised, replace that key wherever it is used."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-ca-has-revoked-certificates'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-ca-has-revoked-certificates'
 
       # Certificates that a CA has refused to revoke don't count: often it no longer knows them.
       - alert: RevocationsWaiting
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "{{ $value }} certificates have not been revoked yet"
           description: "The revocations were requested, but the CA has not responded for hours. Check that the CA is reachable. The cluster leader retries the revocations until the CA responds. To list the certificates, run `journalctl -u acme-manager -g 'not revoked yet'` on the leader."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#revocations-are-waiting-for-the-ca'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#revocations-are-waiting-for-the-ca'
 
   - name: acme-manager-cluster
     interval: 30s
@@ -187,7 +187,7 @@ groups:
         annotations:
           summary: "ACME Manager cluster has no leader"
           description: "Certificates can't be requested, renewed or changed. Start any stopped nodes with `systemctl start acme-manager`. On a running node, `/ready` shows why that node can't become the leader."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#the-cluster-has-no-leader'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-cluster-has-no-leader'
 
       # Nodes are not scraped at the same moment, so a change of leader may briefly show two.
       - alert: TwoClusterLeaders
@@ -199,7 +199,7 @@ groups:
         annotations:
           summary: "{{ $value }} ACME Manager nodes claim to be the leader"
           description: "More than one node has reported the leader role for two minutes. Compare the member lists at `/ring` on both nodes. If the nodes belong to different clusters, Prometheus is mixing their metrics: give each cluster its own Prometheus job. Otherwise, check the clocks and the `storage` settings of both nodes. Meanwhile, only one of the two nodes can write to storage."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#two-nodes-claim-to-be-the-leader'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#two-nodes-claim-to-be-the-leader'
 
       - alert: LeaderUnreachable
         expr: |
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't reach the leader"
           description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes. If `-server.tls-client-ca-file` is set, that file must contain their CA."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#this-node-cant-reach-the-leader'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-node-cant-reach-the-leader'
 
       - alert: QuorumLost
         expr: |
@@ -222,7 +222,7 @@ groups:
         annotations:
           summary: "Only {{ $value }} ACME Manager nodes are up, which is not a majority"
           description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`. If those nodes are permanently lost and no leader is elected, restart one surviving node with `-ring.force-new-cluster`. Omit the flag on later starts. Never use the flag while the missing nodes still run: two leaders would place orders."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#quorum-lost-a-majority-of-the-nodes-is-unreachable'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#quorum-lost-a-majority-of-the-nodes-is-unreachable'
 
       - alert: QuorumAtRisk
         expr: |
@@ -235,7 +235,7 @@ groups:
         annotations:
           summary: "ACME Manager loses its quorum if one more node fails"
           description: "At least one node is down, and {{ $value }} are up. Without a quorum, renewals stop until a remaining node becomes the leader. Start the node with `systemctl start acme-manager`. If the service exits immediately, `systemctl status acme-manager` shows why. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page (this needs a leader); until then it still counts towards the quorum."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-node-is-down'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-down'
 
       - alert: StorageRefused
         expr: |
@@ -246,7 +246,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't use its storage"
           description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If the node's embedded storage belongs to another cluster, stop the node, run `acme-manager-server storage reset`, and start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. To switch the whole cluster to this node's storage instead, see \"Backups\" in the manual: data that is missing from that storage is lost."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-node-cant-use-the-clusters-storage'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-cant-use-the-clusters-storage'
 
       - alert: StorageWentBack
         expr: |
@@ -257,7 +257,7 @@ groups:
         annotations:
           summary: "Vault was restored from a snapshot"
           description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renewals and new certificates from after the snapshot are lost: renew or request those certificates again."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#storage-was-restored-from-a-snapshot'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-was-restored-from-a-snapshot'
 
       # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with -backup.interval.
       - alert: BackupMissing
@@ -270,7 +270,7 @@ groups:
         annotations:
           summary: "{{ if gt $value 1e9 }}No backup of ACME Manager has succeeded yet{{ else }}The last backup of ACME Manager is {{ $value | humanizeDuration }} old{{ end }}"
           description: "The scheduled backup is overdue. Look for the cause on the host that runs the backup: `journalctl -u acme-manager-backup`."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#there-is-no-recent-backup'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#there-is-no-recent-backup'
 
       # A failed notification is retried, first after 30 seconds, and later every hour.
       - alert: NotificationsFailing
@@ -284,7 +284,7 @@ groups:
         annotations:
           summary: "ACME Manager can't send notifications to {{ $labels.receiver }}"
           description: "This receiver is not being notified of alerts. Open the Notifications page to see the error. After the fix, send a test notification from that page."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#notifications-cant-be-delivered'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#notifications-cant-be-delivered'
 
       # Excludes the jobs of agents, whose hosts may be switched off.
       - alert: ACMEManagerDown
@@ -296,7 +296,7 @@ groups:
         annotations:
           summary: "ACME Manager instance {{ $labels.instance }} is down"
           description: "Prometheus has not been able to scrape this node for 5 minutes. Start the node with `systemctl start acme-manager`. If the service exits immediately, `systemctl status acme-manager` shows why. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page (this needs a leader); until then it still counts towards the quorum."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-node-is-down'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-down'
 
       - alert: NodeNotLoaded
         expr: |
@@ -307,7 +307,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not loaded the certificates and tokens yet"
           description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, run `acme-manager-server storage status` to see what is wrong."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#storage-is-unavailable'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       # Leases and renewal dates depend on the clock. This compares the node's time with the time of the scrape.
       - alert: ClockOff
@@ -319,7 +319,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
           description: "The node's clock differs from the clock of Prometheus. Run `timedatectl` on each machine to find the wrong clock, and correct it. No restart is needed: renewal times are recalculated automatically."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#this-nodes-clock-differs-from-other-clocks'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-nodes-clock-differs-from-other-clocks'
 
       # A leader that stalls for 1.3 s may lose its lease. Single stalls are normal, for example during a live migration.
       - alert: EventLoopBlocked
@@ -333,7 +333,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} stalls repeatedly"
           description: "The node's event loop was blocked for more than a second {{ $value | humanize }} times in 10 minutes. During a stall, the node answers no requests and may lose leadership. Check the CPU load and swap usage of the machine, and any CPU limit of its container. Give the node more CPU time."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-node-is-overloaded'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-overloaded'
 
       - alert: AuditLogNotStored
         expr: |
@@ -344,7 +344,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't store the audit log"
           description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, run `acme-manager-server storage status` to see what is wrong."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#storage-is-unavailable'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       - alert: RingUnencrypted
         expr: |
@@ -355,7 +355,7 @@ groups:
         annotations:
           summary: "Gossip traffic of {{ $labels.instance }} is not encrypted"
           description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key with `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. KEY is the new key, and `plaintext` is a literal word. After each step, wait until every node has logged `configuration applied`."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#gossip-traffic-between-the-nodes-is-not-encrypted'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#gossip-traffic-between-the-nodes-is-not-encrypted'
 
       - alert: ApiUnencrypted
         expr: |
@@ -366,7 +366,7 @@ groups:
         annotations:
           summary: "The API of {{ $labels.instance }} does not use TLS"
           description: "The node serves its API over plain HTTP. Anyone on the network path can read tokens, API keys and private keys. Run `acme-manager-server init -tls` to enable TLS without locking out existing clients. If a proxy or the network already encrypts this traffic, set `tls.allow_plain_http` in config.yml."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#the-api-does-not-use-tls'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-api-does-not-use-tls'
 
   - name: acme-manager-dependencies
     interval: 30s
@@ -381,7 +381,7 @@ groups:
         annotations:
           summary: "A dependency of {{ $labels.instance }} is failing: {{ $labels.part }}"
           description: "Requests or renewals that need this dependency may fail. Open `/ready` on that node: it shows the error and how to fix it."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-dependency-of-a-node-is-failing'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-dependency-of-a-node-is-failing'
 
       # Fires for any error, and for warnings that recur.
       - alert: LogWarns
@@ -395,7 +395,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} logs errors or repeated warnings"
           description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. The node has logged an error or a repeated warning. Read the details with `journalctl -u acme-manager -p warning` on that node, and fix the cause. Then run `systemctl reload acme-manager` to clear this alert."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-node-logs-errors-or-repeated-warnings'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-logs-errors-or-repeated-warnings'
 
       - alert: IssuerUnhealthy
         expr: |
@@ -406,7 +406,7 @@ groups:
         annotations:
           summary: "Issuer {{ $labels.issuer }} health check failing"
           description: "For 10 minutes, at least one node has been unable to use this CA. Open the Issuers page, or call GET /api/v1/issuers, to see the error. The Overview page shows the fix for that error."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#the-health-check-of-an-issuer-fails'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-health-check-of-an-issuer-fails'
 
       - alert: ProfileWithdrawn
         expr: |
@@ -417,7 +417,7 @@ groups:
         annotations:
           summary: "Issuer {{ $labels.issuer }} no longer offers a profile that {{ $value }} certificates use"
           description: "These certificates can't be renewed. Some certificates request a certificate profile that the CA no longer offers. Edit the affected certificates, and choose a profile that the CA still offers."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#the-ca-no-longer-offers-a-certificate-profile'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-ca-no-longer-offers-a-certificate-profile'
 
       # The renewal windows of ordinary renewals don't move.
       - alert: RenewalWindowsMoved
@@ -429,7 +429,7 @@ groups:
         annotations:
           summary: "Issuer {{ $labels.issuer }} asks for early renewal of many certificates"
           description: "Within an hour, the CA has brought forward the renewal windows (ARI) of at least ten certificates. The CA may be about to revoke these certificates. They are renewed automatically within hours. To renew them immediately, choose \"Replace now\" in this alert on the Overview page."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-ca-asks-for-early-renewal-of-many-certificates'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-ca-asks-for-early-renewal-of-many-certificates'
 
       - alert: ChainIncomplete
         expr: |
@@ -440,7 +440,7 @@ groups:
         annotations:
           summary: "Issuer {{ $labels.issuer }} sends certificates that clients reject"
           description: "Clients can't verify at least one certificate that was issued in the last day. The server's log shows what is wrong with the chain. Ask the CA to send a complete chain, then renew the affected certificates. If the chain is complete and this server only lacks the root certificate, add the root to the issuer's `ca_bundle`. Clients must trust that root too."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-ca-sends-a-certificate-chain-that-clients-reject'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-ca-sends-a-certificate-chain-that-clients-reject'
 
       # Short waits are normal. After this long, there is more to renew than the CA allows.
       - alert: IssuerBudgetExhausted
@@ -452,7 +452,7 @@ groups:
         annotations:
           summary: "Renewals at issuer {{ $labels.issuer }} are delayed by its rate limits"
           description: "{{ $value }} certificates are due for renewal, but are held back to stay within the CA's rate limits. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-cas-rate-limit-is-exhausted'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-cas-rate-limit-is-exhausted'
 
       - alert: IssuerPaused
         expr: |
@@ -463,7 +463,7 @@ groups:
         annotations:
           summary: "Issuer {{ $labels.issuer }} has asked this server to pause its orders"
           description: "The CA responded with rateLimited or Retry-After. Orders resume at {{ $value | humanizeTimestamp }}. For details, call GET /api/v1/issuers. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-cas-rate-limit-is-exhausted'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-cas-rate-limit-is-exhausted'
 
       - alert: VaultFailing
         expr: |
@@ -478,7 +478,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't use Vault"
           description: "Storage operations or logins have failed for 10 minutes, so renewals are on hold. /ready on the node shows the cause. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, run `acme-manager-server storage status` to see what is wrong."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#storage-is-unavailable'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       - alert: ConfigError
         expr: |
@@ -489,7 +489,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't use its config.yml"
           description: "The node's log lists every error. Correct the errors in config.yml, and check the file with `acme-manager-server -config-check`. The previous configuration stays in use until then."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#the-new-configyml-cant-be-applied'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-new-configyml-cant-be-applied'
 
       - alert: ConfigNeedsRestart
         expr: |
@@ -500,7 +500,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} must be restarted to apply its config.yml"
           description: "The node's log lists the changed settings that are only read at startup. Restart the node with `systemctl restart acme-manager`. If the storage location has changed, stop all nodes before you start any of them (see \"Backups\" in the manual)."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#this-node-must-be-restarted-to-apply-the-new-configyml'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-node-must-be-restarted-to-apply-the-new-configyml'
 
       # Only nodes of the same release are compared: the first one included each node's secret_id in the hash.
       - alert: ConfigDiffers
@@ -518,7 +518,7 @@ groups:
         annotations:
           summary: "The ACME Manager nodes do not use the same config.yml"
           description: "The settings that apply to a certificate depend on which node is the leader. Deploy the same config.yml to all nodes. Only `secret_id` may differ."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#the-nodes-have-different-configurations'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-nodes-have-different-configurations'
 
       # A worker that hangs or always fails. Only active workers have these series; some run on the leader only.
       - alert: WorkerNotRunning
@@ -531,7 +531,7 @@ groups:
         annotations:
           summary: "Worker {{ $labels.worker }} on {{ $labels.instance }} has not completed a run"
           description: "The worker has had no successful run for three intervals plus ten minutes. Look for the cause in that node's log: `journalctl -u acme-manager -p warning`."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-background-worker-is-failing'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-background-worker-is-failing'
 
       # The renewal worker runs on the leader; NoClusterLeader covers the case without one.
       - alert: RenewalsNotRunning
@@ -545,4 +545,4 @@ groups:
         annotations:
           summary: "No ACME Manager node is renewing certificates"
           description: "The renewal worker is not running on the leader. Check /ready on the leader: it may still be reading from storage. Look for the cause in that node's log: `journalctl -u acme-manager -p warning`."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles{{ else }}file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md{{ end }}#a-background-worker-is-failing'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-background-worker-is-failing'

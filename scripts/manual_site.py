@@ -8,20 +8,25 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import posixpath
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from importlib.metadata import version
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 OUTPUT = ROOT / "build/manual"
 CONFIG = ROOT / "config/manual.toml"
-_ADDED_FILES = {"CHANGELOG.md": "changelog.md", "acme_manager/web/static/icon.svg": "images/icon.svg"}
+_ADDED_FILES = {
+    "config/manual.css": "manual.css",
+    "CHANGELOG.md": "changelog.md",
+    "acme_manager/web/static/icon.svg": "images/icon.svg",
+}
 _TEST_MARKER = re.compile(r"(?m)^( *```\w+) (?:dev|tested|example)$")
 _TERMINAL_COLOR = re.compile(r"\x1b\[[\d;]*m")
 _CODE_OR_LINK = re.compile(
@@ -70,7 +75,8 @@ def prepare_page(text: str, source: str, places: Mapping[str, str]) -> str:
 
     def adapt(link: re.Match[str]) -> str:
         if link["path"] is None:
-            return link[0]
+            in_table = link.string.startswith("|", link.string.rfind("\n", 0, link.start()) + 1)
+            return link[0].replace("\\|", "|") if in_table else link[0]  # only GitHub needs that escape in code
         target = posixpath.normpath(posixpath.join(posixpath.dirname(source), link["path"]))
         if target in places:
             path = posixpath.relpath(places[target], posixpath.dirname(places[source]) or ".")
@@ -82,6 +88,11 @@ def prepare_page(text: str, source: str, places: Mapping[str, str]) -> str:
     return _CODE_OR_LINK.sub(adapt, _TEST_MARKER.sub(r"\1", text))
 
 
+def github_slugify() -> Callable[[str, str], str]:
+    """Return a function that derives anchors as GitHub does, so that a link works both there and on the website."""
+    return lambda heading, separator: re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
+
+
 def _generate(files: Mapping[str, bytes]) -> None:
     shutil.rmtree(OUTPUT, ignore_errors=True)
     for place, content in files.items():
@@ -90,7 +101,9 @@ def _generate(files: Mapping[str, bytes]) -> None:
         path.write_bytes(content)
     shutil.copy(CONFIG, OUTPUT / "zensical.toml")
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
-    result = subprocess.run(command, cwd=OUTPUT, capture_output=True, text=True, check=False)
+    python_path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))  # for `github_slugify`
+    environ = {**os.environ, "PYTHONPATH": python_path}
+    result = subprocess.run(command, cwd=OUTPUT, env=environ, capture_output=True, text=True, check=False)
     if result.returncode != 0:
         report = _TERMINAL_COLOR.sub("", result.stdout + result.stderr)
         raise BuildFailed(f"Zensical could not build the manual:\n{report}")

@@ -19,9 +19,9 @@ from acme_manager.domain.runbook import Entry, runbook, sections
 from scripts.manual import ROOT
 
 _COMMENT_COLUMNS = 120
-_INSTALLED_PAGE = "file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md"
+_INSTALLED_PAGE = "file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html"
 _PAGE_URL = (
-    '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}?page=troubles'
+    '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html'
     "{{ else }}" + _INSTALLED_PAGE + "{{ end }}"
 )
 """A Prometheus template for the page's URL. `instance` won't do: many alerts lack it, or name a node that is down."""

@@ -148,7 +148,7 @@ def _issuer(name: str) -> str:
 @answered
 async def manual_for_clients(page: str) -> Response:
     """Return a page of the manual as it is: who has only a client may know no other address of this server."""
-    return Response(manual(page).read_bytes(), content_type="text/plain; charset=utf-8")
+    return Response(manual(f"deployment/{page}").read_bytes(), content_type="text/plain; charset=utf-8")
 
 
 # --- accounts --------------------------------------------------------------------------------------------------------

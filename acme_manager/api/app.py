@@ -51,6 +51,7 @@ from acme_manager.errors import AcmeManagerError, Busy, NeedsTls, NotAuthenticat
 from acme_manager.services.wiring import Services
 
 _ABOUT_STATE = ("/api/", "/ui/")  # paths whose answers need the certificates and tokens
+_MANUAL = "/ui/manual"  # needs no state, and is needed most while the storage is down
 _CERTIFICATES = "/api/v1/certificate"
 _OF_OWNERS = (_CERTIFICATES, "/api/v1/events")  # of these, tokens read what their owners have
 _TAKES_CRL = re.compile(r"/api/v1/issuers/[^/]+/revocations/restore")
@@ -224,7 +225,8 @@ class Api(QuartTrio):
             return lead_to_https(request)
         if request.is_marked(NO_ROOM) and sends_token():
             raise Busy("this node has too many open connections: retry in a few seconds, or use another node")
-        if request.path.startswith(_ABOUT_STATE):  # wait until this node can serve it, or has the leader's response
+        if request.path.startswith(_ABOUT_STATE) and not request.path.startswith(_MANUAL):
+            # Wait until this node can serve the request, or has the leader's response.
             reader, ask = _reader(request), None
             if reader and request.path.startswith(_CERTIFICATES):
                 ask = partial(self.extensions[EXTENSION].read, request)

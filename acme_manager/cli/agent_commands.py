@@ -24,7 +24,7 @@ def _command(
     *,
     flags: Sequence[str],
     examples: Sequence[str],
-    page: str = "agent.md",
+    page: str = "deployment/agent.md",
     aliases: Sequence[str] = (),
 ) -> Command:
     """Return a command that uses the agent's flags, and checks its arguments itself."""
@@ -48,7 +48,7 @@ AGENT = Command(
     arguments="[COMMAND]",
     examples=("status", "-dry-run", "-client.once"),
     flags_class="acme_manager.agent.flags:ClientFlags",
-    manual_page="agent.md",
+    manual_page="deployment/agent.md",
     commands=(
         _command(
             "status",
@@ -106,7 +106,7 @@ AGENT = Command(
             "only tests the login and shows what would change.",
             flags=("json", "dry-run"),
             examples=("firewall -dry-run", "firewall"),
-            page="destinations.md",
+            page="deployment/destinations.md",
         ),
         _command(
             "report",
@@ -115,7 +115,7 @@ AGENT = Command(
             "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
             flags=("password-file",),
             examples=("/etc/ssl/private scan.xml",),
-            page="inventory.md",
+            page="certificates/discovery.md",
         ),
         _command(
             "eab",
@@ -125,7 +125,7 @@ AGENT = Command(
             "prints the complete setup for that client.",
             flags=("json",),
             examples=("", "certbot"),
-            page="acme-server.md",
+            page="deployment/acme-server.md",
             aliases=("acme-key",),
         ),
         _command(
@@ -143,7 +143,7 @@ AGENT = Command(
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
             examples=("-server=https://acme.example.com:8989", "-undo"),
             flags_class="acme_manager.cli.setup_host:SetupFlags",
-            manual_page="agent.md",
+            manual_page="deployment/agent.md",
         ),
         HELP_COMMAND,
         VERSION_COMMAND,

@@ -144,7 +144,7 @@ class Files:
         self._add(variables)
         if EMBEDDED in storage and not places.secret.exists():
             self._write(places.secret, f"{_new_secret()}\n".encode())
-        header = _HEADER.format(manual=manual("configuration.md"), path=quote(str(places.config)))
+        header = _HEADER.format(manual=manual("reference/server-configuration.md"), path=quote(str(places.config)))
         with self._handing_out(key):
             self._write(places.config, "\n".join((header, *map(as_lines, sections))).encode())
             print(f"\nWritten: {', '.join(self.written)}")
@@ -156,7 +156,9 @@ class Files:
         flags, path = self.questions.flags, self.places.config
         if flags.storage:
             raise wrong_flag(
-                "-storage", f"init can't change existing storage. To migrate the data, see {manual('storage.md')}"
+                "-storage",
+                "init can't change existing storage. To migrate the data, see "
+                f"{manual('installation/embedded-storage.md')}",
             )
         config = load(path, self.places.variables())  # what a server can't read is not changed
         name, text = next(iter(config.issuers)), read_text(path)
@@ -348,7 +350,7 @@ def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, S
         raise wrong_flag(
             "-house-ca" if flags.house_ca else "-private-ca",
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
-            f"instead: see {manual('client-certificates.md')}",
+            f"instead: see {manual('certificates/private-ca.md')}",
         )
     existing = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
     missing = {}
@@ -365,7 +367,7 @@ def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, S
 
 def _explain_restriction(issuers: Mapping[str, Settings]) -> None:
     if issuers:
-        print(_RESTRICTED_CA.format(issuers=" or ".join(issuers), manual=manual("client-certificates.md")))
+        print(_RESTRICTED_CA.format(issuers=" or ".join(issuers), manual=manual("certificates/private-ca.md")))
 
 
 async def _read_storage(vault: VaultConfig) -> None:

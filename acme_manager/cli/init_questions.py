@@ -238,7 +238,10 @@ class Questions:
             print(
                 "For HTTP-01, proxy /.well-known/acme-challenge/ on port 80 of each domain to this server's port 8989."
             )
-            print(f"Configuration examples for nginx, Apache, HAProxy and Caddy are in {manual('http-01.md')}.")
+            print(
+                "Configuration examples for nginx, Apache, HAProxy and Caddy are in "
+                f"{manual('certificates/http-01.md')}."
+            )
             return {"http_challenge": BUILTIN}, web
         found = {name: value for name, value in choice.found_in(given).items() if name not in variables}
         found |= self._complete(choice, {**variables, **found})

@@ -19,7 +19,7 @@ def _storage_command(name: str, summary: str, details: str, argument: str = "", 
         max_arguments=count,
         examples=(example,),
         shown_flags=_NODE_FLAGS,
-        manual_page="client-certificates.md" if name.startswith("ca-") else "storage.md",
+        manual_page="certificates/private-ca.md" if name.startswith("ca-") else "installation/embedded-storage.md",
     )
 
 
@@ -31,7 +31,7 @@ _STORAGE = Command(
     min_arguments=1,
     examples=("status", "snapshot /var/backups"),
     shown_flags=_NODE_FLAGS,
-    manual_page="storage.md",
+    manual_page="installation/embedded-storage.md",
     commands=(
         Command(
             name="status",
@@ -40,7 +40,7 @@ _STORAGE = Command(
             examples=("", "-json"),
             flags_class="acme_manager.cli.storage_status:StatusFlags",
             shown_flags=(*_NODE_FLAGS, "json"),
-            manual_page="storage.md",
+            manual_page="installation/embedded-storage.md",
         ),
         _storage_command(
             "create",
@@ -106,7 +106,7 @@ SERVER = Command(
             "only the settings named by flags change.",
             examples=("", "-contact=admin@example.com -ca=letsencrypt -challenge=http-01", "-private-ca"),
             flags_class="acme_manager.cli.init_questions:InitFlags",
-            manual_page="installation.md",
+            manual_page="installation/install.md",
         ),
         Command(
             name="invite",
@@ -116,7 +116,7 @@ SERVER = Command(
             max_arguments=None,
             examples=("10.0.0.2 10.0.0.3",),
             flags_class="acme_manager.cli.invite:InviteFlags",
-            manual_page="installation.md",
+            manual_page="installation/install.md",
         ),
         Command(
             name="join",
@@ -128,7 +128,7 @@ SERVER = Command(
             max_arguments=1,
             examples=("https://10.0.0.1:8989",),
             flags_class="acme_manager.cli.join:JoinFlags",
-            manual_page="installation.md",
+            manual_page="installation/install.md",
         ),
         Command(
             name="api-key",
@@ -139,7 +139,7 @@ SERVER = Command(
             max_arguments=1,
             examples=("", "anna@example.com -new", "-end-old"),
             flags_class="acme_manager.cli.api_key:ApiKeyFlags",
-            manual_page="security.md",
+            manual_page="access/tokens.md",
         ),
         Command(
             name="backup",
@@ -151,7 +151,7 @@ SERVER = Command(
             max_arguments=1,
             examples=('/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',),
             shown_flags=(*_FILE_FLAGS, "backup.recipient", "backup.interval", "ring.force-new-cluster"),
-            manual_page="backup.md",
+            manual_page="operations/backup.md",
         ),
         Command(
             name="restore",
@@ -169,7 +169,7 @@ SERVER = Command(
                 "backup.replace",
                 "ring.force-new-cluster",
             ),
-            manual_page="backup.md",
+            manual_page="operations/backup.md",
         ),
         _STORAGE,
         HELP_COMMAND,

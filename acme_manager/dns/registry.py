@@ -544,7 +544,7 @@ def reference(one: ProviderInfo) -> str:
     """Return where the variables of a provider are explained: a file, or an address."""
     name = one.same_as or one.name
     if one.tier is not Tier.MAPPED or one.source not in {"lego", "lexicon"}:
-        return str(manual("dns-providers.md"))
+        return str(manual("reference/dns-providers.md"))
     if name in lego_providers():
         return f"https://go-acme.github.io/lego/dns/{name}/"
     return "https://dns-lexicon.readthedocs.io/en/latest/configuration_reference.html"

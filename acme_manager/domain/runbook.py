@@ -1,7 +1,8 @@
 """The runbook: what to do about each kind of alert or failure. The entries are in runbook.toml.
 
 Code that raises an error or an alert only says what is wrong. Error pages, `/ready`, the web UI and notifications add
-the advice from here, and scripts/manuals generates docs/operations/alert-runbooks.md and config/alerts.yml from the same entries.
+the advice from here, and scripts/manuals generates docs/operations/alert-runbooks.md and config/alerts.yml from the
+same entries.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from importlib.resources import files
 
 import msgspec
 
-MANUAL_PAGE = "manual?page=troubles"
+MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 """The address of the troubleshooting page, relative to `/ui/`."""
 _NAME_PLACEHOLDER = "…"
 

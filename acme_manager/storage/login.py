@@ -424,7 +424,7 @@ def _explained(error: ErrorResponse, config: VaultConfig) -> str:
             "new, someone else may have used it: destroy its secret ID"
         )
     if config.secret_id.startswith(_WRAPPING_TOKENS) and not config.secret_id_response_wrapping_path:
-        page = manual("vault.md")
+        page = manual("installation/vault.md")
         return f"{said}. If secret_id is a wrapping token, set secret_id_response_wrapping_path, as in {page}"
     if _COUNTED not in str(error):
         return said

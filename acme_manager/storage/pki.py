@@ -53,7 +53,7 @@ class PkiEngine:
                 is_lasting=_is_fault_of_engine,
             )
         except StorageDenied as error:
-            page = manual("client-certificates.md")
+            page = manual("certificates/private-ca.md")
             raise AccountRefused(
                 f"storage denies {need}; add this permission to the server's Vault policy, as described in {page}"
             ) from error

@@ -58,7 +58,7 @@ EOF
 }
 
 require_package() {
-  [ -n "$format" ] || fail "The agent needs Linux with apt, dnf, zypper or yum. For other systems, there are ACME clients: $url/ui/manual?page=acme-clients"
+  [ -n "$format" ] || fail "The agent needs Linux with apt, dnf, zypper or yum. For other systems, there are ACME clients: $url/ui/manual/deployment/acme-clients.html"
   [ -n "$file" ] || fail "$url has no package of the agent for this host ($format, $architecture)."
 }
 

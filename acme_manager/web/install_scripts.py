@@ -87,8 +87,9 @@ def _secure_endpoint() -> ServerEndpoint:
     endpoint = server_endpoint()
     if endpoint.url.startswith("http:") and not is_loopback(urlsplit(endpoint.url).hostname or ""):
         raise InvalidRequest(
-            "installing or upgrading the agent requires HTTPS: enable TLS on this server (see /ui/manual?page=tls), or,"
-            " if a proxy terminates TLS, set ui.external_url to the proxy's https:// URL"
+            "installing or upgrading the agent requires HTTPS: enable TLS on this server "
+            "(see /ui/manual/installation/https.html), or, if a proxy terminates TLS, set ui.external_url to the "
+            "proxy's https:// URL"
         )
     return endpoint
 

@@ -1,86 +1,174 @@
-"""`/ui/manual`: the manual that came with this installation, so that each page can lead to the right place in it.
+"""Serves the manual's website, which came with this installation, at `/ui/manual/`.
 
-Everybody can read it: who needs it most may not get in.
+No login is required: the people who need the manual most may be unable to log in.
 """
 
 from __future__ import annotations
 
+import base64
+import gzip
+import hashlib
 import re
+from collections.abc import Mapping
 from functools import lru_cache
+from pathlib import Path
 
+import msgspec
 import trio
-from markdown_it import MarkdownIt
-from markdown_it.token import Token
-from markupsafe import Markup
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request
-from acme_manager.build import manual
-from acme_manager.errors import NotAuthenticated, NotFound, StorageUnavailable
-from acme_manager.web.page import page
-from acme_manager.web.viewer import find_viewer
+from acme_manager.build import manual_site
+from acme_manager.web.page import go_to
 
-routes = Blueprint("ui_manual", __name__, url_prefix="/ui")
+routes = Blueprint("ui_manual", __name__, url_prefix="/ui/manual")
 
-_NAME = re.compile(r"[a-z0-9-]{1,60}")
-_PAGE = re.compile(r"([a-z0-9-]+)\.md(#.*)?")
-_TYPES = {".png": "image/png", ".svg": "image/svg+xml"}
-_PICTURE = re.compile(r"[a-z0-9-]+\.(png|svg)")
-_LINES = '<pre tabindex="0" role="group" aria-label="Lines to copy">'  # for those who scroll without a mouse
-_markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
+FORMER_PAGES: Mapping[str, str] = {
+    "quickstart": "getting-started/quickstart",
+    "first-certificate": "getting-started/lets-encrypt-nginx",
+    "planning": "installation/requirements",
+    "installation": "installation/install",
+    "storage": "installation/embedded-storage",
+    "vault": "installation/vault",
+    "cluster": "installation/high-availability",
+    "tls": "installation/https",
+    "proxies": "installation/reverse-proxies",
+    "migration": "installation/migrate-from-go",
+    "cas": "certificates/certificate-authorities",
+    "http-01": "certificates/http-01",
+    "dns": "certificates/dns-01",
+    "client-certificates": "certificates/client-certificates",
+    "revocation": "certificates/revocation",
+    "leaked-keys": "certificates/key-compromise",
+    "many-certificates": "certificates/bulk-operations",
+    "inventory": "certificates/discovery",
+    "dane": "certificates/dane",
+    "agent": "deployment/agent",
+    "services": "deployment/deploy-hooks",
+    "verification": "deployment/verification",
+    "devices": "deployment/devices",
+    "destinations": "deployment/destinations",
+    "acme-server": "deployment/acme-server",
+    "acme-clients": "deployment/acme-clients",
+    "login": "access/single-sign-on",
+    "teams": "access/teams",
+    "approvals": "access/approvals",
+    "ui": "operations/web-ui",
+    "monitoring": "operations/monitoring",
+    "notifications": "operations/notifications",
+    "backup": "operations/backup",
+    "clean-up": "operations/data-retention",
+    "security": "operations/hardening",
+    "audit": "operations/audit-log",
+    "readiness": "operations/compliance-report",
+    "on-call": "operations/troubleshooting",
+    "troubles": "operations/alert-runbooks",
+    "configuration": "reference/server-configuration",
+    "agent-configuration": "reference/agent-configuration",
+    "agent-runs": "reference/agent-behavior",
+    "command-line": "reference/command-line",
+    "api": "reference/api",
+    "api-rules": "reference/api-errors",
+    "audit-events": "reference/audit-events",
+    "dns-providers": "reference/dns-providers",
+    "plugin-protocol": "reference/plugin-protocol",
+    "file-formats": "reference/file-formats",
+    "private-ca-issuance": "reference/private-ca-validation",
+}
+"""The pages for addresses like `/ui/manual?page=tls`, which are in installed alert rules and in sent notifications."""
+
+_CONTENT_TYPES = {
+    ".css": "text/css; charset=utf-8",
+    ".html": "text/html; charset=utf-8",
+    ".js": "text/javascript; charset=utf-8",
+    ".json": "application/json",
+    ".png": "image/png",
+    ".svg": "image/svg+xml",
+    ".xml": "application/xml",
+}
+_FILE_NAME = re.compile(r"(?:[\w-]+/)*[\w-][\w.-]*", re.ASCII)  # relative, and without `..` or hidden files
+_NAME_WITH_DIGEST = re.compile(r".+\.[0-9a-f]{8}\.min\.\w+")
+_INLINE_SCRIPT = re.compile(rb"<script>(.*?)</script>", re.DOTALL)
+# The search dialog adds its styles at run time, and the theme's icons are `data:` URLs.
+_POLICY = (
+    "default-src 'none'; script-src {scripts}; style-src 'self' 'unsafe-inline'; img-src 'self' data:; "
+    "connect-src 'self'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'"
+)
+_MAX_CACHED_FILES = 128
+_NOT_BUILT = (
+    "This installation lacks the manual's website. In a checkout, run scripts/docs and reload this page. "
+    "Otherwise, install ACME Manager again from a package, or with pip's build isolation.\n"
+)
+_NOT_FOUND = "The manual has no such page. Its contents and search are at /ui/manual/ on this server.\n"
 
 
-@routes.get("/manual")
-async def show() -> Response:
-    """Show a page of the manual."""
-    name = current_request().args.get("page", "index")
+class _File(msgspec.Struct, frozen=True):
+    """A file of the website, ready to be sent."""
+
+    content: bytes
+    compressed: bytes
+    digest: str
+    headers: Mapping[str, str]
+
+
+@routes.get("")
+async def entrance() -> Response:
+    """Redirect to the first page, or to the successor of the page that `?page=` names. Browsers keep the anchor."""
+    page = FORMER_PAGES.get(current_request().args.get("page", ""), "index")
+    return go_to(f"manual/{page}.html")
+
+
+@routes.get("/")
+async def folder() -> Response:
+    """Redirect to the first page."""
+    return go_to("index.html")
+
+
+@routes.get("/<path:name>")
+async def file(name: str) -> Response:
+    """Return a file of the website. All of its links are relative, so it works below any path prefix."""
+    site = manual_site()
+    found = await trio.to_thread.run_sync(_find, site, name) if site else None
+    if found is None:  # as text, because the links on the UI's error page only work directly below /ui/
+        return Response(_NOT_FOUND if site else _NOT_BUILT, 404, content_type="text/plain; charset=utf-8")
+    request = current_request()
+    if request.if_none_match.contains_weak(found.digest):
+        return Response(b"", 304, headers=dict(found.headers))
+    if request.accept_encodings["gzip"]:
+        return Response(found.compressed, headers={**found.headers, "Content-Encoding": "gzip"})
+    return Response(found.content, headers=dict(found.headers))
+
+
+def _find(site: Path, name: str) -> _File | None:
+    path = site / name
+    if not _FILE_NAME.fullmatch(name) or path.suffix not in _CONTENT_TYPES:
+        return None
     try:
-        viewer = await find_viewer()
-    except (NotAuthenticated, StorageUnavailable):
-        viewer = None
-    if not _NAME.fullmatch(name) or not manual(f"{name}.md").is_file():
-        raise NotFound("the installed manual has no page with this name: see /ui/manual for the contents")
-    title, text = await trio.to_thread.run_sync(rendered, name)
-    return await page("manual.html", viewer, title=title, text=text)
+        return _load(path, path.stat().st_ctime_ns)
+    except OSError:
+        return None
 
 
-@routes.get("/images/<name>")
-async def picture(name: str) -> Response:
-    """Return a picture of the manual. Those of the web UI itself are only in packages."""
-    file = manual(f"images/{name}")
-    if not _PICTURE.fullmatch(name) or not file.is_file():
-        raise NotFound("the installed manual has no image with this name: see /ui/manual for the contents")
-    return Response(await trio.Path(file).read_bytes(), content_type=_TYPES[file.suffix])
+@lru_cache(maxsize=_MAX_CACHED_FILES)
+def _load(path: Path, _changed_at: int) -> _File:
+    """Read a file. The time of its last change is part of the cache key, as an upgrade or a build replaces files."""
+    content = path.read_bytes()
+    digest = hashlib.sha256(content).hexdigest()[:16]
+    immutable = _NAME_WITH_DIGEST.fullmatch(path.name)
+    headers = {
+        "Content-Type": _CONTENT_TYPES[path.suffix],
+        "Content-Security-Policy": _policy(content if path.suffix == ".html" else b""),
+        "Cache-Control": "public, max-age=31536000, immutable" if immutable else "no-cache",
+        "ETag": f'W/"{digest}"',
+        "Vary": "Accept-Encoding",
+    }
+    return _File(content, gzip.compress(content, mtime=0), digest, headers)
 
 
-@lru_cache(maxsize=64)
-def rendered(name: str) -> tuple[str, Markup]:
-    """Return the title and the text of a page."""
-    tokens = _markdown.parse(manual(f"{name}.md").read_text(encoding="utf-8"))
-    title = ""
-    for before, token in zip([Token("", "", 0), *tokens], tokens, strict=False):
-        token.attrs.pop("style", None)  # of aligned columns, which our pages may not have
-        if before.type == "heading_open":
-            title = title or _text(token)
-            before.attrs["id"] = re.sub(r"[^\w\- ]", "", _text(token).lower()).replace(" ", "-")  # as on GitHub
-        children = token.children or ()
-        for one in children:
-            if one.type == "link_open":
-                one.attrs = _target(str(one.attrs["href"]))
-        token.children = [one for one in children if one.type != "image" or manual(str(one.attrs["src"])).is_file()]
-    text = _markdown.renderer.render(tokens, _markdown.options, {})
-    text = text.replace("<pre>", _LINES).replace("<th></th>", "<td></td>")  # a header must say something
-    return title, Markup(text)  # noqa: S704 the renderer escapes HTML
-
-
-def _text(heading: Token) -> str:
-    return "".join(one.content for one in heading.children or ())
-
-
-def _target(link: str) -> dict[str, str | int | float]:
-    """Return the attributes of a link. One to what is not installed leads nowhere."""
-    if link.startswith(("https://", "#")):
-        return {"href": link}
-    found = _PAGE.fullmatch(link)
-    there = found is not None and manual(f"{found[1]}.md").is_file()
-    return {"href": f"manual?page={found[1]}{found[2] or ''}"} if found and there else {}
+def _policy(html: bytes) -> str:
+    """Return a Content-Security-Policy that allows no scripts except the website's files and those in this page."""
+    scripts = ["'self'"]
+    for script in _INLINE_SCRIPT.findall(html):
+        digest = base64.b64encode(hashlib.sha256(script).digest()).decode()
+        scripts.append(f"'sha256-{digest}'")
+    return _POLICY.format(scripts=" ".join(scripts))

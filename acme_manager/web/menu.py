@@ -10,25 +10,28 @@ from acme_manager.api.request import services
 from acme_manager.domain.token import Scope
 from acme_manager.web.viewer import Viewer
 
-ABOUT: Mapping[str, str] = {
-    "./": "on-call",
-    "certificates": "ui#certificates",
-    "findings": "inventory",
-    "hosts": "agent",
-    "issuers": "cas",
-    "dns": "dns",
-    "ratelimits": "api-rules#limits",
-    "cluster": "cluster",
-    "operations": "many-certificates",
-    "notifications": "notifications",
-    "teams": "teams",
-    "approvals": "approvals",
-    "tokens": "api#tokens",
-    "acme-clients": "acme-server",
-    "audit": "audit",
-    "readiness": "readiness",
+HELP_PAGES: Mapping[str, str] = {
+    "./": "manual/operations/troubleshooting.html",
+    "certificates": "manual/operations/web-ui.html",
+    "certificate-request": "manual/certificates/request.html",
+    "findings": "manual/certificates/discovery.html",
+    "hosts": "manual/deployment/agent.html",
+    "inventory": "manual/operations/web-ui.html",
+    "issuers": "manual/certificates/certificate-authorities.html",
+    "private-ca": "manual/certificates/private-ca.html",
+    "dns": "manual/certificates/dns-01.html",
+    "ratelimits": "manual/certificates/certificate-authorities.html",
+    "cluster": "manual/installation/high-availability.html",
+    "operations": "manual/certificates/bulk-operations.html",
+    "notifications": "manual/operations/notifications.html",
+    "teams": "manual/access/teams.html",
+    "approvals": "manual/access/approvals.html",
+    "tokens": "manual/access/tokens.html",
+    "acme-clients": "manual/deployment/acme-server.html",
+    "audit": "manual/operations/audit-log.html",
+    "readiness": "manual/operations/compliance-report.html",
 }
-"""The pages of the menu, and where the manual explains them. Others lead to that of their entry in the menu."""
+"""Where the manual explains each page of the UI. Any other page uses the entry of its section in the menu."""
 
 
 class MenuEntry(msgspec.Struct, frozen=True):
@@ -95,6 +98,5 @@ def actions_of(viewer: Viewer) -> Sequence[MenuEntry]:
 
 
 def help_for(here: str, section: str = "") -> str:
-    """Return the address of what the manual says about a page, or of its contents."""
-    name, _, heading = ABOUT.get(here or "./", ABOUT.get(section, "index")).partition("#")
-    return f"manual?page={name}" + (f"#{heading}" if heading else "")
+    """Return the address of the manual's page about a page of the UI, or else of the manual's first page."""
+    return HELP_PAGES.get(here or "./") or HELP_PAGES.get(section, "manual/index.html")

@@ -125,5 +125,4 @@ def of_owner() -> dict[str, str]:
         "ratelimits": "ratelimits",
         "audit": "audit",
         "find": "find?q=exmaple",
-        "manual": "manual?page=configuration",
     }

@@ -225,7 +225,7 @@ def test_no_page_is_forgotten(furniture: Furniture) -> None:
     there = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
     there = {name for name in there if "/" not in name}
     looked_at = {address.partition("?")[0] for address in of_administrator(furniture).values()}
-    elsewhere = {"login", "certificate-pkcs12", "cluster-forget", "private-ca", "root-retire"}
+    elsewhere = {"login", "manual", "certificate-pkcs12", "cluster-forget", "private-ca", "root-retire"}
     assert there - looked_at == {*elsewhere, *NO_PAGES}
 
 

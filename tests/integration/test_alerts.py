@@ -42,7 +42,7 @@ def run_promtool(tmp_path, tests, page_url):
 
 def test_every_rule_does_what_its_cases_say(tmp_path):
     tests = read_cases()["tests"]
-    run_promtool(tmp_path, tests, "file:///usr/share/acme-manager-server/docs/operations/alert-runbooks.md")
+    run_promtool(tmp_path, tests, "file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html")
 
 
 def test_alert_about_a_stopped_node_links_to_the_manual_on_a_running_node(tmp_path):
@@ -63,7 +63,7 @@ def test_alert_about_a_stopped_node_links_to_the_manual_on_a_running_node(tmp_pa
         "input_series": [{"series": name, "values": values} for name, values in series.items()],
         "alert_rule_test": [{"alertname": "ACMEManagerDown", "eval_time": "15m", "exp_alerts": [alert]}],
     }
-    run_promtool(tmp_path, [test], "https://b:8989/ui/manual?page=troubles")
+    run_promtool(tmp_path, [test], "https://b:8989/ui/manual/operations/alert-runbooks.html")
 
 
 def test_every_rule_has_a_case_in_which_it_fires_and_one_in_which_it_does_not() -> None:

@@ -68,6 +68,9 @@ async def test_what_the_package_ships_starts_and_a_wildcard_comes_by_a_program(t
     command = (python, "-I", str(installed / SERVER.package))
     environ = {"EXEC_PATH": str(tmp_path / "update-dns")}
     async with open_site(tmp_path, command=command, environ=environ) as site, site.node.client() as client:
+        page = await client.get("/ui/manual?page=tls", follow_redirects=True)
+        assert (page.status_code, page.url.path) == (200, "/ui/manual/installation/https.html")
+        assert (await client.get("/acme/manual/acme-server.md")).text.startswith("# ")
         write_program(site.dns, tmp_path)
         wish = {"issuer": "pebble", "domain": "*.example.test", "dns_challenge": "exec"}
         created = await client.post("/api/v1/certificate", json=wish)

@@ -1,4 +1,6 @@
-"""Troubles of docs/operations/alert-runbooks.md that take real parts: each is brought about, told at every door, and ends as advised."""
+"""Troubles of docs/operations/alert-runbooks.md that take real parts: each is brought about, told at every door, and
+ends as advised.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +21,7 @@ import trio
 import yaml
 
 from acme_manager.domain.runbook import Entry, entry_of
+from scripts import manual_site
 from tests.integration.site import Site, case, eventually, open_site
 from tests.parts.agent import agent_of
 from tests.parts.cluster import open_cluster
@@ -190,7 +193,8 @@ async def check_runbook_url(client):
     """Follow the link that the Prometheus alert rules build from a node's metrics."""
     metrics = (await client.get("/metrics")).text
     url = re.search(r'^acme_manager_manual_info\{url="(.+)"\}', metrics, re.MULTILINE)
-    page = await client.get(f"{url[1]}?page=troubles")
+    await trio.to_thread.run_sync(manual_site.build)
+    page = await client.get(f"{url[1]}/operations/alert-runbooks.html")
     assert f'id="{entry_of("storage").anchor}"' in page.text
 
 

@@ -57,7 +57,7 @@ def test_a_release_knows_its_revision(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_message_names_the_place_that_a_page_of_the_manual_has_here(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert build.manual("dns.md").read_text().startswith("#")
+    assert build.manual("certificates/dns-01.md").read_text().startswith("#")
     monkeypatch.setattr(build, "_MANUAL", (tmp_path / "checkout", tmp_path))
     (tmp_path / "dns.md").touch()
     assert build.manual("dns.md") == tmp_path / "dns.md"

@@ -21,8 +21,9 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_link_to_a_file_or_heading_leads_to_one(page: Path) -> None:
+@pytest.mark.parametrize("page", sorted(ROOT.glob("*.md")), ids=lambda page: page.name)
+def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path) -> None:
+    """The build of the manual's website checks the links in docs/."""
     links = re.findall(r"\]\(([^)#\s]*)(?:#([^)]*))?\)", page.read_text())
     local = [(page.parent / file if file else page, anchor) for file, anchor in links if "://" not in file]
     assert [target for target, _ in local if not target.exists()] == []
@@ -36,7 +37,7 @@ def test_every_page_that_the_code_names_is_there() -> None:
         for file in places
         if file.suffix in {".py", ".html", ".yml", ".hcl", ".service"}
     )
-    named = {name for text in texts for name in re.findall(r"docs/([\w/-]+\.md)", text)}
+    named = {name for text in texts for name in re.findall(r"""(?:docs/|manual\(['"]|page=")([\w/-]+\.md)""", text)}
     assert len(named) > 10
     assert {name for name in named if not (ROOT / "docs" / name).is_file()} == set()
 
@@ -54,11 +55,6 @@ def test_tables_of_what_the_program_knows_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
     assert text == updated(page), "run scripts/manuals"
     assert f"| {UNWRITTEN} |" not in text, "say what it means"
-
-
-def test_the_index_leads_to_every_page() -> None:
-    linked = set(re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs/index.md").read_text()))
-    assert {page.name for page in (ROOT / "docs").glob("*.md")} - linked == {"index.md"}
 
 
 def test_every_command_of_the_manual_is_run_or_says_that_it_is_an_example() -> None:

@@ -533,8 +533,8 @@ class QuickChanges:
         if certificate.acme_account:
             raise InvalidRequest(
                 "an ACME client renews this certificate, so it can't be transferred. Register that client again with "
-                f"EAB credentials of '{to}' (/ui/manual?page=acme-server), order a new certificate, then delete "
-                "this one"
+                f"EAB credentials of '{to}' (/ui/manual/deployment/acme-server.html), order a new certificate, "
+                "then delete this one"
             )
         for host, installed in self.reports.of(certificate.id):
             if not self.reports.is_silent(host, (installed,)):

@@ -80,7 +80,8 @@ class Supervisor:
             copies["storage copies"] = (
                 f"an earlier release stored the encryption keys in {self._path}, so a copy of this directory from "
                 "that time, such as a backup, can decrypt current data too. Delete these copies, or recreate the "
-                f"storage (see {manual('storage.md')}). If no such copies exist, remove {noted} to clear this alert"
+                f"storage (see {manual('installation/embedded-storage.md')}). If no such copies exist, "
+                f"remove {noted} to clear this alert"
             )
         self._metrics.free.labels(self._path).set(free)
         self._node.roomy.clear()

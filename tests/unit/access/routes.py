@@ -248,14 +248,15 @@ PUBLIC = (
             *("/ui", "/ui/login", "/acme/directory", "/acme/new-nonce"),
         )
     ),
-    Route("GET /ui/manual", ~Principal.REPORT_TOKEN),  # which is refused on all pages
+    Route("GET /ui/manual", EVERYBODY),
+    Route("GET /ui/manual/", EVERYBODY),
     Route("GET /crl/<key_id>.crl", EVERYBODY, path="/crl/{key_id}.crl", given=scene.given_crl),
     Route("GET /install/agent/upgrade", EVERYBODY),
     Route("GET /metrics", EVERYBODY, discloses=True),
     Route("GET /problems/<slug>", EVERYBODY, path="/problems/name-not-allowed"),
     Route("GET /swagger/<file>", EVERYBODY, path="/swagger/start.js"),
     Route("GET /ui/static/<name>", EVERYBODY, path="/ui/static/icon.svg"),
-    Route("GET /ui/images/<name>", EVERYBODY, path="/ui/images/how-it-fits.svg"),
+    Route("GET /ui/manual/<path:name>", EVERYBODY, path="/ui/manual/unknown.html", status=404),
     Route("GET /.well-known/acme-challenge", EVERYBODY, status=400),
     Route("GET /.well-known/acme-challenge/", EVERYBODY, status=400),
     Route("GET /.well-known/acme-challenge/<token>", EVERYBODY, path="/.well-known/acme-challenge/unknown", status=404),

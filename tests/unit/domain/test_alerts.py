@@ -130,7 +130,7 @@ def test_what_may_have_arrived_is_said_to_be_over() -> None:
 def test_notification_links_to_the_troubleshooting_entry():
     troubles = {"issuer le": trouble(runbook_key="ca_unavailable")}
     (message,) = due(advance(Ledger(), troubles, START, 0.0), troubles, START, 0.0, "https://acme.example.com")
-    link = "https://acme.example.com/ui/manual?page=troubles#an-acme-ca-is-unavailable"
+    link = "https://acme.example.com/ui/manual/operations/alert-runbooks.html#an-acme-ca-is-unavailable"
     assert f"\nTroubleshooting: {link}\n" in message.text
 
 

@@ -13,7 +13,7 @@ from acme_manager.api.problem_kinds import kind_of
 from acme_manager.domain import causes
 from acme_manager.domain.host_report import HostUse
 from acme_manager.domain.runbook import Entry, entry_of, link_to, runbook, sections
-from acme_manager.web.manual import rendered
+from scripts import manual_site
 from scripts.runbook import GENERATED
 
 ROOT = Path(__file__).parents[3]
@@ -47,10 +47,10 @@ def test_generated_file_is_current(path):
 
 
 def test_every_entry_has_its_own_anchor_on_the_rendered_page():
-    _, html = rendered("troubles")
+    html = (manual_site.build() / "site/operations/alert-runbooks.html").read_text()
     for key, entry in runbook().items():
         assert html.count(f'id="{entry.anchor}"') == 1, key
-        assert link_to(key) == f"manual?page=troubles#{entry.anchor}"
+        assert link_to(key) == f"manual/operations/alert-runbooks.html#{entry.anchor}"
 
 
 def test_keys_are_unique_and_texts_are_sentences():

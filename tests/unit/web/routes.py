@@ -65,7 +65,6 @@ GETS: Mapping[str, Get] = {
     "ui_hosts.ask": Get(who=Who.ADMIN, query={"id": "{machine}"}),
     "ui_emergencies.lock_out_page": Get(who=Who.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.replace_key_page": Get(who=Who.SCOPED, query=_NAMED, about_one=True),
-    "ui_manual.show": Get(who=Who.STRANGER),
     "ui_fleet.inventory": Get(who=Who.PUBLIC),
     "ui_fleet.export": Get(who=Who.PUBLIC, html=False),
     "ui_findings.findings": Get(who=Who.OWNER, query={"q": "{domain}"}),
@@ -173,7 +172,9 @@ ELSEWHERE = frozenset(
         "ui_home.without_slash",
         "ui_fleet.fleet",
         "ui_fleet.part",
-        "ui_manual.picture",
+        "ui_manual.entrance",
+        "ui_manual.file",
+        "ui_manual.folder",
     }
     | {"original.index", "original.certificates", "original.tokens"}
 )

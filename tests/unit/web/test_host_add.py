@@ -85,7 +85,7 @@ def test_a_system_without_packages_is_told_about_acme_clients(tmp_path: Path) ->
         (tmp_path / name).chmod(0o755)
     script = install_script("rpm x86_64 agent.rpm 1.0 0123")
     (said,) = said_by(script, PATH=str(tmp_path)).splitlines()
-    assert said.endswith("there are ACME clients: https://acme.test/ui/manual?page=acme-clients")
+    assert said.endswith("there are ACME clients: https://acme.test/ui/manual/deployment/acme-clients.html")
 
 
 async def test_the_script_of_a_line_has_its_code_and_no_log_does(capsys: pytest.CaptureFixture[str]) -> None:
