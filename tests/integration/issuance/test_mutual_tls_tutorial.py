@@ -1,0 +1,71 @@
+"""The mutual TLS tutorial, run as written against embedded storage, the agent, nginx and curl."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from acme_manager.config.load import load
+from acme_manager.domain.server_identity import ServerIdentity
+from scripts.manual import Block, blocks
+from tests.integration.site import eventually
+from tests.parts.embedded import open_embedded_cluster
+from tests.parts.manual import run_blocks
+from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.parts.program import free_port, new_folder
+from tests.parts.zygote import completed
+
+PAGE = "docs/getting-started/mutual-tls.md"
+# `nginx -s reload` returns before the old worker has exited. A reader is slower than nginx, but a test is not.
+WAIT_FOR_RELOAD = "until grep -q 'exited with code' error.log; do sleep 0.05; done\n"
+
+
+def tutorial_blocks() -> list[Block]:
+    selected = []
+    for block in blocks(PAGE):
+        if block.run != "tested":
+            continue
+        selected.append(block)
+        if "-s reload" in block.text:
+            selected.append(block._replace(language="bash", text=WAIT_FOR_RELOAD))
+    return selected
+
+
+async def private_ca_is_ready(node: Node) -> bool:
+    async with node.anonymous(**AS_ADMINISTRATOR) as client:
+        issuers = (await client.get("/api/v1/issuers")).json()
+    healthy = {issuer["name"] for issuer in issuers if issuer.get("health", {}).get("ok")}
+    return healthy == {"private-client", "private-server"}
+
+
+def stop_nginx(folder: Path) -> None:
+    """Stop the tutorial's nginx if it still runs. As a daemon, nginx outlives the shell that started it."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        os.kill(int((folder / "nginx.pid").read_text()), signal.SIGTERM)
+
+
+@pytest.mark.long
+async def test_tutorial_ends_with_nginx_refusing_the_revoked_certificate(tmp_path: Path) -> None:
+    async with open_embedded_cluster(tmp_path, count=1) as cluster:
+        [node] = cluster.nodes
+        init = await completed(["init", "-private-ca", "-tls"], folder=node.folder, env={})
+        assert init.returncode == 0, init
+        await node.start()
+        await eventually(lambda: private_ca_is_ready(node))
+
+        config = load(node.folder / "config.yml", {})
+        variables = {
+            "URL": node.url.replace("http:", "https:"),
+            "API_KEY": API_KEY,
+            "PIN": ServerIdentity(config.tls.secret).pin,
+            "PORT": str(free_port()),
+        }
+        folder = new_folder(tmp_path, "mtls")
+        try:
+            await run_blocks(tutorial_blocks(), folder, variables)
+        finally:
+            stop_nginx(folder)
