@@ -19,6 +19,7 @@ from acme_manager.domain.runbook import Entry, runbook, sections
 from scripts.manual import ROOT
 
 _COMMENT_COLUMNS = 120
+_PAGE_COLUMNS = 130
 _INSTALLED_PAGE = "file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html"
 _PAGE_URL = (
     '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html'
@@ -129,7 +130,7 @@ def _guide_paragraphs(guide: ClientGuide) -> Iterator[str]:
             yield f"`{step.where}`:" if is_file_name else f"{step.where}:"
         yield f"```\n{step.text}\n```"
     if guide.note:
-        yield guide.note
+        yield textwrap.fill(guide.note, _PAGE_COLUMNS, break_long_words=False, break_on_hyphens=False)
 
 
 GENERATED: Mapping[str, Callable[[], str]] = {
