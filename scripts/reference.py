@@ -134,7 +134,7 @@ def _own_providers(_present: Rows) -> Rows:
         for one in _all_providers()
         if one.source not in _LIBRARIES
     ]
-    return [["provider", "`dns_challenge`", "tested"], *rows]
+    return [["Provider", "`dns_challenge`", "Tested"], *rows]
 
 
 def _known_providers(_present: Rows) -> Rows:
@@ -143,7 +143,7 @@ def _known_providers(_present: Rows) -> Rows:
         for one in _all_providers()
         if one.name in KNOWN
     ]
-    return [["provider", "`dns_challenge`", "usual variables"], *rows]
+    return [["Provider", "`dns_challenge`", "Usual variables"], *rows]
 
 
 def _usual_variables(name: str) -> Iterable[str]:
@@ -162,7 +162,7 @@ def _other_providers(_present: Rows) -> Rows:
         if one.source in _LIBRARIES and one.name not in KNOWN:
             cells.setdefault(one.name[0], ([], []))[one.name not in lexicon_providers()].append(_in_short(one))
     rows = [[letter.upper(), ", ".join(both), ", ".join(lego)] for letter, (both, lego) in cells.items()]
-    return [["", "lexicon", "only lego"], *rows]
+    return [["Letter", "Included with lexicon", "Requires lego"], *rows]
 
 
 def _in_short(provider: ProviderInfo) -> str:
@@ -223,7 +223,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.embedded`": EmbeddedConfig,
     },
     "docs/operations/notifications.md": {"Messages about problems": Receiver},
-    "docs/certificates/http-01.md": {"s3": S3Config},
+    "docs/certificates/http-01.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,
         "`certificate[]`": WantedCertificate,
@@ -239,9 +239,9 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
         "acme-manager-client": _flags(ClientFlags),
     },
     "docs/reference/dns-providers.md": {
-        "Providers of our own": _own_providers,
-        "Well-known providers": _known_providers,
-        "All others": _other_providers,
+        "Built-in providers": _own_providers,
+        "Popular providers": _known_providers,
+        "Other providers": _other_providers,
     },
     "docs/deployment/devices.md": {
         "Devices with a destination program": _programs,

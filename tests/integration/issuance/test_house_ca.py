@@ -51,9 +51,9 @@ from tests.unit.domain.test_private_ca import new_root, sign
 from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
-PAGE = list(blocks("docs/certificates/client-certificates.md"))
+PAGE = [*blocks("docs/certificates/private-ca.md"), *blocks("docs/certificates/client-certificates.md")]
 [COMMAND] = (one.text.split() for one in PAGE if "init" in one.text)
-[ROOT] = (one.text for one in PAGE if "openssl" in one.text)
+[ROOT] = (one.text for one in PAGE if "openssl req" in one.text)
 [TRUST] = (one.text for one in PAGE if "update-ca" in one.text)
 [CALLER] = (yaml.safe_load(one.text) for one in PAGE if "\ncertificate:" in one.text)
 [NGINX] = (one.text for one in PAGE if one.language == "nginx")

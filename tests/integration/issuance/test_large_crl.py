@@ -1,6 +1,6 @@
 """A CRL with 100,000 entries, in embedded storage: revocation, a bulk operation, the agent, nginx, and a restore.
 
-It takes about a quarter of an hour. With `-s`, it prints the durations that docs/certificates/revocation.md quotes.
+It takes about a quarter of an hour. With `-s`, it prints how long revocation, backup and restore take.
 """
 
 from __future__ import annotations

@@ -38,8 +38,8 @@ from tests.parts.program import PATH, PATIENCE, find_program, free_port, new_fol
 from tests.parts.reverse_proxies import apache, haproxy
 from tests.unit.services.world import MovableClock, open_world
 
-PAGE = list(blocks("docs/certificates/client-certificates.md"))
-[OFFLINE_ROOT] = (block.text for block in PAGE if "openssl" in block.text)
+PAGE = list(blocks("docs/certificates/private-ca.md"))
+[OFFLINE_ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
 [VAULT_CRL_URLS] = (block.text for block in PAGE if "config/urls" in block.text)
 CLIENT_SOURCES = Path(__file__).parents[2] / "data" / "tls_clients"
 STORE_PASSWORD = "test-only"

@@ -21,7 +21,7 @@ from tests.parts.program import PATIENCE
 
 PAGE = list(blocks("docs/certificates/revocation.md"))
 [ADD_TO_CRL] = (block.text for block in PAGE if block.language == "hcl")
-REVOKE_BY_PEM, FIND_IN_CRL, SEND_CRLS, ROTATE_ROOT = (block.text for block in PAGE if block.language == "bash")
+REVOKE_BY_PEM, FIND_IN_CRL, ROTATE_ROOT, SEND_CRLS = (block.text for block in PAGE if block.language == "bash")
 
 
 async def run_agent(site: MutualTls) -> None:

@@ -1,4 +1,4 @@
-"""docs/certificates/client-certificates.md with a Vault of one's own: a role of its PKI engine is an issuer."""
+"""docs/certificates/private-ca.md with a Vault of one's own: a role of its PKI engine is an issuer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.parts.program import PATIENCE, free_port
 from tests.parts.zygote import completed
 from tests.unit.domain.test_private_ca import new_root, revoked_by
 
-PAGE = list(blocks("docs/certificates/client-certificates.md"))
+PAGE = list(blocks("docs/certificates/private-ca.md"))
 SET_UP = next(one.text for one in PAGE if "secrets enable" in one.text)
 ANOTHER_ROOT = next(one.text for one in PAGE if "root/rotate" in one.text)
 ISSUERS = next(yaml.safe_load(one.text)["issuer"] for one in PAGE if one.text.startswith("issuer:"))
