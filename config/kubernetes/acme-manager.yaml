@@ -2,9 +2,12 @@
 #
 #     docker run --rm -it --user 0 --volume "$PWD:/etc/acme-manager" acme-manager init
 #
-# Below `storage.embedded` in config.yml, add the names of the pods, since their addresses change:
+# Below `storage.embedded` in config.yml, add the full DNS names of the pods, with your namespace instead of `default`:
 #
-#     members: [acme-manager-0.acme-manager-ring, acme-manager-1.acme-manager-ring, acme-manager-2.acme-manager-ring]
+#     members:
+#       - acme-manager-0.acme-manager-ring.default.svc.cluster.local
+#       - acme-manager-1.acme-manager-ring.default.svc.cluster.local
+#       - acme-manager-2.acme-manager-ring.default.svc.cluster.local
 #
 # Then create the secret with all files there, and start the nodes:
 #
@@ -47,6 +50,9 @@ spec:
   serviceName: acme-manager-ring
   replicas: 3
   podManagementPolicy: Parallel
+  # A pod is ready before its storage has rejoined, and cluster DNS caches its old address for 30 s. Without this delay,
+  # a rolling restart stops the next pod too early, and storage loses its quorum.
+  minReadySeconds: 45
   selector: {matchLabels: {app.kubernetes.io/name: acme-manager}}
   template:
     metadata: {labels: {app.kubernetes.io/name: acme-manager}}

@@ -1,4 +1,4 @@
-"""Loses nodes that were set up from the packages in dist/, one and then all, and follows docs/operations/backup.md literally."""
+"""Checks the manual's backup and disaster recovery commands on hosts with the packages: loses one node, then all."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from scripts.manual import blocks
 from scripts.packages import images
 from scripts.packages.system import Failed, System, booted
 
-_PAGE = "docs/operations/backup.md"
+_BACKUP_PAGE = "docs/operations/backup.md"
+_RECOVERY_PAGE = "docs/operations/disaster-recovery.md"
 _INCLUDED = "python3,systemd,dbus,ca-certificates,openssl,pebble,curl,age"
 _PACKAGES = ("server_*_{0}", "openbao_*_{0}", "client-packages_*_all")
 _CA = "10.0.0.100"
@@ -188,7 +189,7 @@ def set_up(host: Host) -> tuple[str, str]:
 def back_up(system: System, kept: Path) -> None:
     """Type the page's commands for regular backups, and copy what it says to another place."""
     key = system.run("age-keygen -o /srv/backup-key.txt 2>&1").split()[-1]
-    system.run(_documented("Backups", {"age1…": key}))
+    system.run(_documented(_BACKUP_PAGE, "Schedule daily backups", {"age1…": key}))
     kept.mkdir()
     for name in ("etc/acme-manager", "var/lib/acme-manager-backup", "srv/backup-key.txt"):
         subprocess.run(["cp", "--recursive", system.root / name, kept], check=True)
@@ -200,13 +201,13 @@ def restore(system: System, kept: Path) -> None:
     system.run("cp --recursive /root/kept/acme-manager /etc")
     system.run("sed -i /ring_members/d /etc/acme-manager/config.yml")
     (file,) = (kept / "acme-manager-backup").iterdir()
-    commands = _documented("Everything is lost", {"FILE": f"acme-manager-backup/{file.name}"})
+    commands = _documented(_RECOVERY_PAGE, "Restore a lost cluster", {"FILE": f"acme-manager-backup/{file.name}"})
     system.run(f"cd /root/kept; {commands}")
 
 
-def _documented(heading: str, values: dict[str, str]) -> str:
+def _documented(page: str, heading: str, values: dict[str, str]) -> str:
     """Return the commands in a section, with the values that readers fill in."""
-    (text,) = (one.text for one in blocks(_PAGE) if (one.heading, one.run) == (heading, "tested"))
+    (text,) = (one.text for one in blocks(page) if (one.heading, one.run) == (heading, "tested"))
     return re.sub("|".join(values), lambda word: values[word[0]], text)
 
 

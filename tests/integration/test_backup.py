@@ -57,7 +57,7 @@ async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
 
         with case("moving to another Vault"):
             await program.stop()
-            backup, restore = documented("backup", "Another storage", known)
+            backup, restore = documented("operations/backup", "Migrate to other storage", known)
             await run(node, backup)
             node.use(second)
             await run(node, restore)
@@ -73,7 +73,7 @@ async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
             await program.stop(signal.SIGKILL)
             await second.stop(signal.SIGKILL)
             node.use(third)
-            (restore,) = documented("backup", "Everything is lost", known)
+            (restore,) = documented("operations/disaster-recovery", "Restore a lost cluster", known)
             await run(node, restore)
             program.argv += ("-ring.instance-id=another",)
             await node.start()
@@ -100,9 +100,7 @@ async def test_a_restore_can_be_tried_while_the_cluster_goes_on_and_the_copy_ord
         copy.use(second)
         copy.token = node.token
         (block,) = (
-            one
-            for one in blocks("docs/operations/backup.md")
-            if (one.heading, one.run) == ("Trying a restore", "tested")
+            one for one in blocks("docs/operations/backup.md") if (one.heading, one.run) == ("Test a restore", "tested")
         )
         call("sh", "-ec", f"cd {folder}; {block.text}")
         await run(copy, ["restore", str(file), f"-backup.identity-file={key}"])
@@ -120,7 +118,7 @@ async def test_a_restore_can_be_tried_while_the_cluster_goes_on_and_the_copy_ord
 async def go_back(node: Node, refused: list[str], known: dict[str, str]) -> None:
     await node.program.stop()
     assert "storage already has" in await run(node, refused, fails=True)
-    (restore,) = documented("cluster", "The way back", known)
+    (restore,) = documented("operations/upgrade", "Roll back an upgrade", known)
     await run(node, restore)
     await node.start()
 
