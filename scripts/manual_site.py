@@ -90,7 +90,11 @@ def prepare_page(text: str, source: str, places: Mapping[str, str]) -> str:
 
 def github_slugify() -> Callable[[str, str], str]:
     """Return a function that derives anchors as GitHub does, so that a link works both there and on the website."""
-    return lambda heading, separator: re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
+    return _anchor  # Zensical pickles its configuration, so this can't be a lambda
+
+
+def _anchor(heading: str, separator: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
 
 
 def _generate(files: Mapping[str, bytes]) -> None:

@@ -6,6 +6,7 @@ import re
 
 from playwright.sync_api import expect
 
+from scripts import manual_site
 from tests.browser.conftest import NewPerson
 from tests.browser.person import Person
 from tests.browser.stage import PASSWORD, PREFIX, Stage
@@ -30,6 +31,19 @@ def test_everything_works_below_a_path_and_at_any_node(new_person: NewPerson, st
     assert person.stayed()
     page.get_by_role("link", name="ACME Manager").click()
     expect(page).to_have_url(f"{stage.below}/ui/")
+
+
+def test_help_opens_the_manual_and_its_search_works(new_person: NewPerson, stage: Stage) -> None:
+    """A `Person` also fails the test on a request to another host, and on a violation of the security policy."""
+    manual_site.build()
+    person = new_person(stage.below)
+    page = person.page
+    person.go("login")
+    page.get_by_role("link", name="Help").click()
+    page.get_by_role("button", name="Search").click()
+    page.get_by_role("combobox").fill("single sign-on")
+    page.get_by_role("option").filter(has_text="Access control").first.click()
+    expect(page).to_have_url(re.compile(re.escape(f"{stage.below}/ui/manual/access/")))
 
 
 def test_a_proxy_with_a_password_of_its_own_ends_no_login(new_person: NewPerson, stage: Stage) -> None:
