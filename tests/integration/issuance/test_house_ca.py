@@ -42,7 +42,9 @@ from tests.integration.site import case, eventually, names
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.agent import Agent, agent_of
 from tests.parts.embedded import open_embedded_cluster
+from tests.parts.manual import run_blocks
 from tests.parts.nginx import nginx
+from tests.parts.node import API_KEY
 from tests.parts.openbao import openbao
 from tests.parts.program import PATIENCE, free_ports
 from tests.parts.reverse_proxies import apache, haproxy
@@ -54,6 +56,7 @@ PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client":
 PAGE = [*blocks("docs/certificates/private-ca.md"), *blocks("docs/certificates/client-certificates.md")]
 [COMMAND] = (one.text.split() for one in PAGE if "init" in one.text)
 [ROOT] = (one.text for one in PAGE if "openssl req" in one.text)
+[FIRST_CERTIFICATE] = (block for block in PAGE if block.heading == "Issue a certificate")
 [TRUST] = (one.text for one in PAGE if "update-ca" in one.text)
 [CALLER] = (yaml.safe_load(one.text) for one in PAGE if "\ncertificate:" in one.text)
 [NGINX] = (one.text for one in PAGE if one.language == "nginx")
@@ -83,6 +86,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
                 return {one["name"] for one in found if one.get("health", {}).get("ok")} == PURPOSES.keys()
 
             await eventually(healthy)
+            await run_blocks([FIRST_CERTIFICATE], tmp_path, {"URL": running.url, "API_KEY": API_KEY})
             agent, told = agent_of(tmp_path, running.url, token), tmp_path / "told"
             wanted = [
                 {**CLIENT, "issuer": role, "san": f"127.0.0.1,{SPIFFE_ID}", "formats": ["combined"]}
