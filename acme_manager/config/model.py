@@ -205,7 +205,7 @@ class IssuerConfig:
     """`issuer.<name>`: a CA, and our account there."""
 
     name: str
-    # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/certificates/client-certificates.md).
+    # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/certificates/private-ca.md).
     type: Annotated[str, readers.one_of(ISSUER_TYPES)] = ACME
     engine: StorePath = "pki"  # vault-pki: where that engine is mounted
     role: Bare = ""  # vault-pki: the role that signs

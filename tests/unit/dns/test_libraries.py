@@ -121,7 +121,7 @@ def test_the_numbers_in_the_documentation_are_those_of_the_tables() -> None:
     lego = set(lego_providers().values())
     lexicon = {one.name for one in lexicon_providers().values()}
     shared = lexicon & {one.name for one in lego}
-    text = (DOCS / "dns-providers.md").read_text()
+    text = (DOCS / "reference/dns-providers.md").read_text()
     assert f"{len(lego)} providers" in text
     assert (
         f"{len(shared)} of lego's names, and {sum(not one.options for one in lexicon_providers().values())} more"
