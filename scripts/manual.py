@@ -52,10 +52,19 @@ def with_tables(text: str, tables: Mapping[str, Table]) -> str:
         found = _TABLE.search(below)
         assert found is not None, f"there is no table below '{heading}'"
         present = [_cells(line) for line in found[0].splitlines() if not line.startswith("|--")]
-        head, *rows = table(present)
-        lines = [_line(head), "|" + "---|" * len(head), *map(_line, rows)]
-        text = above + title + below[: found.start()] + "\n".join(lines) + "\n" + below[found.end() :]
+        text = above + title + below[: found.start()] + markdown_table(table(present)) + "\n" + below[found.end() :]
     return text
+
+
+def markdown_table(rows: Rows) -> str:
+    """Return a table whose head is the first row."""
+    head, *body = rows
+    return "\n".join([_line(head), "|" + "---|" * len(head), *map(_line, body)])
+
+
+def escape_cell(text: str) -> str:
+    """Escape the characters that would end a table cell."""
+    return text.replace("|", r"\|")
 
 
 def _cells(line: str) -> list[str]:

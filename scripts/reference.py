@@ -1,13 +1,12 @@
-"""What the program knows, in the tables of the manual: keys and their defaults, flags, errors, events, DNS providers.
+"""Updates the manual's tables of configuration keys, errors, audit events, DNS providers and devices from the code.
 
-`python -m scripts.reference` writes them into the pages. What a key means is written there by hand, and stays.
+`python -m scripts.reference` rewrites the tables. The descriptions of keys are written in the pages, and are kept.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +15,9 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.devices import DEVICES, Device
 from acme_manager.agent.config.model import CommonSection, Destination, WantedCertificate
-from acme_manager.agent.flags import ClientFlags
 from acme_manager.api.problem_kinds import ALL_KINDS
 from acme_manager.cli.goflags import format_value
-from acme_manager.config.flag_types import FlagType, flags_of
-from acme_manager.config.flags import Flags
+from acme_manager.config.flag_types import FlagType
 from acme_manager.config.http_stores import S3Config
 from acme_manager.config.model import (
     AcmeServerConfig,
@@ -53,9 +50,7 @@ from acme_manager.domain.session import OidcOwner
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.util.clock import SystemClock
 from scripts import architecture
-from scripts.manual import ROOT, Rows, Table, with_tables
-
-"""Makes the rows of a table, its head included, from those that the page has."""
+from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
 _LIBRARIES = ("lego", "lexicon")
@@ -74,7 +69,7 @@ def _keys(section: type[attrs.AttrsInstance]) -> Table:
 
     def rows(present: Rows) -> Rows:
         head, known = present[0], {row[0]: row for row in present[1:]}
-        column, fields = head.index("default"), attrs.fields_dict(section)
+        column, fields = head.index("Default"), attrs.fields_dict(section)
         made = [
             list(known.get(f"`{name}`", [f"`{name}`", *[UNWRITTEN] * (len(head) - 1)])) for name in keys_of(section)
         ]
@@ -88,7 +83,7 @@ def _keys(section: type[attrs.AttrsInstance]) -> Table:
 def _default(field: attrs.Attribute[Any], shown: str) -> str:
     match field.default:
         case attrs.NOTHING:
-            return "needed"
+            return "required"
         case bool() as value:
             return str(value).lower()
         case int() | float() as value:
@@ -99,25 +94,15 @@ def _default(field: attrs.Attribute[Any], shown: str) -> str:
             return "" if shown == UNWRITTEN else shown
 
 
-def _flags(declared_in: type[attrs.AttrsInstance]) -> Table:
-    rows = []
-    for one in sorted(flags_of(declared_in), key=lambda one: one.name):
-        if one.common:
-            default = format_value(one.kind, one.default)
-            rows.append([f"`-{one.name}`", "" if default in {"", "false"} else f"`{default}`", _escaped(one.help)])
-    return lambda _present: [["flag", "default", ""], *rows]
-
-
 def _errors(_present: Rows) -> Rows:
-    kinds = sorted(ALL_KINDS, key=lambda one: (one.status, one.slug))
-    by_status = groupby(kinds, key=lambda one: one.status)
-    rows = [[str(status), ", ".join(f"`{one.slug}`" for one in found)] for status, found in by_status]
-    return [["status", "`type` ends with"], *rows]
+    kinds = sorted(ALL_KINDS, key=lambda kind: (kind.status, kind.slug))
+    rows = [[str(kind.status), f"`{kind.slug}`", kind.title] for kind in kinds]
+    return [["Status", "Type", "Meaning"], *rows]
 
 
 def _events(_present: Rows) -> Rows:
-    rows = [[f"`{name}`", one.words, one.object, one.detail] for name, one in EVENTS.items()]
-    return [["`action`", "", "`object`", "`detail`"], *rows]
+    rows = [[f"`{name}`", event.words, event.object, event.detail] for name, event in EVENTS.items()]
+    return [["`action`", "Meaning", "`object`", "`detail`"], *rows]
 
 
 def _all_providers() -> list[ProviderInfo]:
@@ -168,7 +153,7 @@ def _other_providers(_present: Rows) -> Rows:
 def _in_short(provider: ProviderInfo) -> str:
     """Return its name, with what people call it if that begins in another way."""
     same = re.sub(r"\W", "", provider.summary.casefold()).startswith(provider.name)
-    return provider.name if same else f"{provider.name} ({_escaped(provider.summary)})"
+    return provider.name if same else f"{provider.name} ({escape_cell(provider.summary)})"
 
 
 def _programs(_present: Rows) -> Rows:
@@ -201,10 +186,6 @@ def _variables(device: Device) -> str:
     return ", ".join(f"`{variable}`" for variable in variables)
 
 
-def _escaped(text: str) -> str:
-    return text.replace("|", r"\|")
-
-
 SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
     "docs/reference/server-configuration.md": {
         "`common`": Common,
@@ -222,7 +203,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.vault`": VaultConfig,
         "`storage.embedded`": EmbeddedConfig,
     },
-    "docs/operations/notifications.md": {"Messages about problems": Receiver},
+    "docs/operations/notifications.md": {"Receiver settings": Receiver},
     "docs/certificates/http-01.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,
@@ -234,10 +215,6 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
 
 TABLES: Mapping[str, Mapping[str, Table]] = {
     **{page: {heading: _keys(one) for heading, one in parts.items()} for page, parts in SECTIONS.items()},
-    "docs/reference/command-line.md": {
-        "acme-manager-server": _flags(Flags),
-        "acme-manager-client": _flags(ClientFlags),
-    },
     "docs/reference/dns-providers.md": {
         "Built-in providers": _own_providers,
         "Popular providers": _known_providers,
@@ -247,18 +224,34 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
         "Devices with a destination program": _programs,
         "Devices with an acme.sh deploy hook": _scripts,
     },
-    "docs/reference/api-errors.md": {"Types of errors": _errors},
-    "docs/reference/audit-events.md": {"Events of the audit log": _events},
+    "docs/reference/api-errors.md": {"Error types": _errors},
+    "docs/reference/audit-events.md": {"Events": _events},
     **architecture.TABLES,
 }
 """By page, and by the heading above the table."""
 
 
+SHIPPED_FILES: Mapping[str, Mapping[str, str]] = {
+    "docs/reference/examples.md": {
+        "Vault policy": "config/vault-policy.hcl",
+        "Docker Compose": "config/containers/compose.yaml",
+        "Kubernetes manifest": "config/kubernetes/acme-manager.yaml",
+    },
+}
+"""The files that the manual shows in full, by page and by the heading above the code block."""
+PAGES = (*TABLES, *SHIPPED_FILES)
+
+
 def updated(page: str) -> str:
-    """Return the text of a page with the tables that it should have."""
-    return with_tables((ROOT / page).read_text(encoding="utf-8"), TABLES[page])
+    """Return the text of a page with current tables and current copies of shipped files."""
+    text = with_tables((ROOT / page).read_text(encoding="utf-8"), TABLES.get(page, {}))
+    for heading, path in SHIPPED_FILES.get(page, {}).items():
+        block = re.search(rf"(?ms)^#+ {heading}\n\n```\w+\n(.*?)^```$", text)
+        assert block is not None, f"there is no code block below '{heading}'"
+        text = text[: block.start(1)] + (ROOT / path).read_text(encoding="utf-8") + text[block.end(1) :]
+    return text
 
 
 if __name__ == "__main__":
-    for name in TABLES:
+    for name in PAGES:
         (ROOT / name).write_text(updated(name), encoding="utf-8")

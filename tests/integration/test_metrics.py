@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from acme_manager.agent.metrics import ClientMetrics
 from acme_manager.observability.metrics import new_registry
 from acme_manager.util.clock import SystemClock
+from scripts import metrics_reference
 from tests.integration.site import eventually, open_site
 
 ROOT = Path(__file__).parents[2]
@@ -187,7 +188,9 @@ def test_both_formats_say_the_same(shown: Shown) -> None:
     assert modern == set(shown.samples)
 
 
-@pytest.mark.parametrize("file", ["config/alerts.yml", "config/dashboard.json", *ROOT.glob("docs/*.md")], ids=str)
+@pytest.mark.parametrize(
+    "file", ["config/alerts.yml", "config/dashboard.json", *sorted(ROOT.glob("docs/**/*.md"))], ids=str
+)
 def test_every_metric_that_is_spoken_of_exists(shown: Shown, file: str) -> None:
     spoken = set(re.findall(r"\bacme_manager_[a-z_]+", (ROOT / file).read_text()))
     families = "".join(f"{name}\n" for name in {**shown.samples, **shown.families})
@@ -206,6 +209,11 @@ def test_metrics_are_those_in_the_list_with_their_types_and_labels(shown: Shown)
         labels = set().union(*(shown.samples[sample] for sample in samples)) - {"team", "label_issuer", "label_job"}
         assert listed[name][0] == type, name
         assert not samples or listed[name][1] == labels, name
+
+
+def test_metrics_reference_is_up_to_date(shown: Shown) -> None:
+    page = (ROOT / metrics_reference.PAGE).read_text(encoding="utf-8")
+    assert page == metrics_reference.metrics_page(shown.text), "run scripts/manuals"
 
 
 def _listed() -> Iterator[list[str]]:

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from acme_manager.cli.init_questions import CAS
+from scripts import command_reference, reference
 from scripts.manual import blocks, pages
-from scripts.reference import TABLES, UNWRITTEN, updated
+from scripts.reference import UNWRITTEN, updated
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -50,7 +51,7 @@ def test_every_file_that_the_code_names_is_there() -> None:
     assert {name for name in named if not re.search(rf"/{name}$", there, re.MULTILINE)} == set()
 
 
-@pytest.mark.parametrize("page", TABLES)
+@pytest.mark.parametrize("page", reference.PAGES)
 def test_tables_of_what_the_program_knows_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
     assert text == updated(page), "run scripts/manuals"
@@ -85,13 +86,18 @@ def test_every_installation_is_from_a_lock_file() -> None:
     assert [one for one in commands if not re.match(r" (-r \S+\.lock|--no-deps |.*\"\$@\")", one)] == []
 
 
-def test_every_claim_about_security_names_a_test_that_is_there() -> None:
+def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
     page = (ROOT / "docs/operations/threat-model.md").read_text()
-    claims = [
-        row for table in re.findall(r"\| test \|\n\|---\|---\|\n((?:\|.*\n)+)", page) for row in table.splitlines()
-    ]
-    named = [re.search(r"\[`(test_\w+)`\]\(\.\./\.\./(tests/[\w/]+\.py)\) \|$", claim) for claim in claims]
-    assert len(claims) > 20
-    for claim, test in zip(claims, named, strict=True):
-        assert test is not None, claim
-        assert f"def {test[1]}(" in (ROOT / test[2]).read_text(), claim
+    rows = "".join(re.findall(r"\| Test \|\n\|---\|---\|\n((?:\|.*\n)+)", page)).splitlines()
+    sources = "".join(file.read_text() for file in ROOT.glob("tests/**/test_*.py"))
+    existing = set(re.findall(r"def (test_\w+)\(", sources))
+    assert len(rows) > 20
+    for row in rows:
+        named = set(re.findall(r"`(test_\w+)`", row))
+        assert named, row
+        assert named <= existing, row
+
+
+def test_command_line_reference_is_up_to_date() -> None:
+    page = (ROOT / command_reference.PAGE).read_text(encoding="utf-8")
+    assert page == command_reference.command_line_page(), "run scripts/manuals"

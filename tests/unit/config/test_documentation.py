@@ -17,6 +17,7 @@ from acme_manager.config.schema import keys_of
 from acme_manager.domain import rate_limits
 from acme_manager.domain.rate_limits import PRESETS
 from acme_manager.errors import ConfigInvalid
+from scripts.manual import blocks
 from scripts.reference import SECTIONS
 
 ROOT = Path(__file__).parents[3]
@@ -45,7 +46,7 @@ def test_every_variable_is_documented() -> None:
     names |= set(re.findall(r'"(LEGO_\w+)"', source))
     names |= {f"VAULT_{name}" for name in re.findall(r'_vault_variable\("(\w+)"', source)}
     assert len(names) >= 9
-    assert names <= set(rows("Variables"))
+    assert names <= set(rows("Environment variables"))
 
 
 def test_the_example_is_a_configuration() -> None:
@@ -79,3 +80,15 @@ def test_the_example_is_still_one_with_all_its_comments_taken_away(tmp_path: Pat
         if f"# {field.name}:" in EXAMPLE and type(field.default) in {bool, int, float, str}:
             expected = "1h" if field.name == "rate_limit_window" else field.default
             assert shown[field.name] == expected, field.name
+
+
+@pytest.mark.parametrize("heading", ["Single node with embedded storage", "Three nodes with Vault"])
+def test_complete_example_passes_the_strict_check(tmp_path: Path, heading: str) -> None:
+    examples = blocks("docs/reference/examples.md")
+    (text,) = (block.text for block in examples if (block.heading, block.run) == (heading, "tested"))
+    secret = tmp_path / "storage.secret"
+    secret.write_bytes(bytes(range(32)))
+    path = tmp_path / "config.yml"
+    path.write_text(text.replace("/etc/acme-manager", str(tmp_path)))
+    config = load(path, {"CLOUDFLARE_DNS_API_TOKEN": "token-from-cloudflare"}, strict=True)
+    assert "letsencrypt" in config.issuers
