@@ -38,7 +38,7 @@ from acme_manager.issuance.metrics import IssuanceMetrics
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.challenges import Solver
 from acme_manager.ports.issuance import Issuer
-from acme_manager.ring.fencing import StoredFence
+from acme_manager.ring.fence_store import StoredFence
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.settings import addresses_here, find_address, keyring
 from acme_manager.ring.transport import UdpTcpTransport

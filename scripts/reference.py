@@ -35,15 +35,12 @@ from acme_manager.config.model import (
 from acme_manager.config.schema import keys_of
 from acme_manager.config.ui import OidcConfig, UiConfig
 from acme_manager.dns.providers import ProviderInfo, Tier
-from acme_manager.dns.registry import (
-    AcmeShSource,
-    BuiltIn,
-    LegoSource,
-    LexiconSource,
-    Registry,
-    ShippedSource,
-    lexicon_providers,
-)
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.sources.acmesh import AcmeShSource
+from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.sources.lego import LegoSource
+from acme_manager.dns.sources.lexicon import LexiconSource, lexicon_providers
+from acme_manager.dns.sources.shipped import ShippedSource
 from acme_manager.domain.audit import EVENTS
 from acme_manager.domain.rate_limits import Limits
 from acme_manager.domain.session import OidcOwner

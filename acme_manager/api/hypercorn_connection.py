@@ -2,8 +2,9 @@
 
 That worker waits for ever for a client that sends its headers byte by byte or does not read its response, an error in
 one connection's protocol ends the whole server, and it starts a task per request just to time idleness. Its connection
-class is not a public interface: pyproject.toml pins the minor version, and tests/unit/api/test_server.py covers every
-limit.
+class is not a public interface, and only this module may use Hypercorn's internals. pyproject.toml pins the minor
+version, tests/unit/api/test_hypercorn_connection.py detects changes to the internals, and tests/unit/api/test_server.py
+covers every limit.
 """
 
 from __future__ import annotations
@@ -21,130 +22,20 @@ import h11
 import msgspec
 import structlog
 import trio
+from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData, Updated
 from hypercorn.protocol.h2 import H2Protocol
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import MAX_RECV, TCPServer
 from hypercorn.trio.worker_context import WorkerContext
-from hypercorn.typing import AppWrapper, ConnectionState
-from typing_extensions import override
+from hypercorn.typing import ASGIFramework, ConnectionState
 
-from acme_manager.api.acme_tls import Replayed
 from acme_manager.api.capacity import Capacity
-
-_AT_ONCE = 4  # steps of some milliseconds between two turns of everything else
-
-
-class HandshakeFailed(Exception):
-    """The client was too slow, has gone, or refuses what the server offers."""
-
-
-class _Turns:
-    """Lets some of those who wait for a handshake go on in each round of the event loop, the newest first.
-
-    A handshake takes milliseconds, and clients give up after some seconds. If hundreds came at once and were served in
-    turn, each would give up just before it is served, and come again, for ever. Those who have gone cost nothing.
-    """
-
-    def __init__(self) -> None:
-        self._free = _AT_ONCE
-        self._waiting: list[trio.Event] = []
-
-    async def take(self) -> None:
-        """Return when it is the caller's turn."""
-        if self._free:
-            self._free -= 1
-        else:
-            turn = trio.Event()
-            self._waiting.append(turn)
-            try:
-                await turn.wait()
-            except trio.Cancelled:
-                if turn.is_set():
-                    self._pass_on()
-                else:
-                    self._waiting.remove(turn)
-                raise
-        try:
-            await trio.lowlevel.checkpoint()
-        finally:
-            self._pass_on()
-
-    def _pass_on(self) -> None:
-        if self._waiting:
-            self._waiting.pop().set()
-        else:
-            self._free += 1
-
-
-_turns = _Turns()
-
-
-class _Greeting(Replayed):
-    """A connection whose client has some seconds for each of its messages. Whatever waits for us is not counted."""
-
-    def __init__(self, stream: Any, limit: float) -> None:
-        super().__init__(stream, b"")
-        self._limit = self._left = limit
-        self.done = self._greeted = False
-
-    @override
-    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        if self.done:
-            return await super().receive_some(max_bytes)
-        began = trio.current_time()
-        with trio.fail_after(max(self._left, 0.0)):
-            data = await super().receive_some(max_bytes)  # what is there is received, however late we look
-        self._left -= trio.current_time() - began
-        await _turns.take()
-        if not self._greeted and await self._has_gone():
-            raise trio.BrokenResourceError("the client closed the connection before the server responded")
-        self._greeted = True
-        return data
-
-    async def _has_gone(self) -> bool:
-        try:
-            return self.socket.is_readable() and not await self.socket.recv(1, MSG_PEEK)
-        except OSError:
-            return True
-
-    @override
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        await super().send_all(data)
-        self._left = self._limit
-
-
-class _Outspoken:
-    """A context that keeps hold of what OpenSSL has to say: Trio drops the alert that tells a client what is wrong."""
-
-    def __init__(self, context: ssl.SSLContext) -> None:
-        self._context = context
-        self.unsent = ssl.MemoryBIO()
-
-    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **options: Any) -> ssl.SSLObject:
-        self.unsent = outgoing
-        return self._context.wrap_bio(incoming, outgoing, **options)
-
-
-async def secured(stream: Any, context: ssl.SSLContext, limit: float) -> trio.SSLStream[Any]:
-    """Return a connection with TLS; its client has `limit` seconds for each message. Raises HandshakeFailed."""
-    greeting, outspoken = _Greeting(stream, limit), _Outspoken(context)
-    found: trio.SSLStream[Any] = trio.SSLStream(greeting, outspoken, server_side=True, https_compatible=True)  # type: ignore[arg-type]
-    failure: Exception | None = None
-    try:
-        await found.do_handshake()
-    except (trio.BrokenResourceError, trio.TooSlowError) as error:
-        failure = error
-    if failure is not None:
-        with trio.move_on_after(limit), suppress(trio.BrokenResourceError):
-            await stream.send_all(outspoken.unsent.read())
-        raise HandshakeFailed from failure
-    greeting.done = True
-    return found
-
+from acme_manager.api.tls_handshake import HandshakeFailed, secured
 
 _log = structlog.get_logger(__name__)
+
 
 _LAST_CALL = 0.25  # seconds; a proxy uses its busy connections again by then
 _PART = 64 * 1024  # bytes of a response to collect before they are sent
@@ -271,8 +162,8 @@ class IdleTimer:
 class Connection(TCPServer):
     """Serves one TCP or TLS connection."""
 
-    def __init__(self, app: AppWrapper, config: Config, context: Context, stream: Any) -> None:
-        super().__init__(app, config, context, ConnectionState({}), stream)
+    def __init__(self, app: ASGIFramework, config: Config, context: Context, stream: Any) -> None:
+        super().__init__(ASGIWrapper(app), config, context, ConnectionState({}), stream)
         self._shared = context
         self._timer = IdleTimer(context)
         self.idle_task = self._timer  # type: ignore[assignment]

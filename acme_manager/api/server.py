@@ -19,13 +19,13 @@ import attrs
 import msgspec
 import structlog
 import trio
-from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.typing import ASGIFramework
 from quart_trio import QuartTrio
 
 from acme_manager.api.acme_tls import Certificates, Replayed, is_validation, read_hello, show_certificate
 from acme_manager.api.hypercorn_connection import Connection, ConnectionTimeouts, Context
+from acme_manager.api.proxy_protocol import BEGINNINGS, introduce, read_header
 from acme_manager.api.request import NEEDS_TLS, NO_ROOM
 from acme_manager.api.tls import Tls
 from acme_manager.config.address import LISTEN_ADDRESS, join_host_port, parse_address
@@ -39,79 +39,11 @@ from acme_manager.util.concurrency import lone_error
 from acme_manager.util.sockets import open_listeners
 from acme_manager.util.systemd import how_to_apply
 
-# The PROXY protocol: what a proxy that passes connections on as they are says first, namely who the client is.
-# https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt, both versions.
+_log = structlog.get_logger(__name__)
 
-BEGINNINGS = frozenset({b"P", b"\r"})  # its first byte; also that of POST, PUT and PATCH
-_LINE, _LONGEST_LINE = b"PROXY ", 107
-_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-_FIXED = len(_SIGNATURE) + 4  # bytes up to the addresses
 _LONGEST = 4096  # bytes that are looked at; proxies send less, and in one go
-_PROXIED, _IPV4, _IPV6 = 0x21, 1, 2  # version 2 and the command; the upper half of the next byte
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
-
-
-class Header(msgspec.Struct, frozen=True):
-    """`client` is None if the proxy speaks for itself, as in its health checks."""
-
-    length: int
-    client: tuple[str, int] | None = None
-
-
-async def introduce(stream: trio.SocketStream, header: Header) -> None:
-    """Take the header from the stream, whose peer is the client from now on."""
-    await stream.socket.recv(header.length)
-    if header.client:
-        stream.socket = _Introduced(stream.socket, header.client)  # type: ignore[assignment]
-
-
-class _Introduced:
-    """A socket whose peer is whom the proxy has named."""
-
-    def __init__(self, socket: trio.socket.SocketType, client: tuple[str, int]) -> None:
-        self._socket, self._client = socket, client
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._socket, name)
-
-    def getpeername(self) -> tuple[str, int]:
-        return self._client
-
-
-def read_header(start: bytes) -> Header | None:
-    """Read the header at the start of a connection; None if there is none that is whole."""
-    with suppress(ValueError, IndexError):
-        if start.startswith(_LINE):
-            return _read_line(start)
-        if start.startswith(_SIGNATURE):
-            return _read_binary(start)
-    return None
-
-
-def _read_line(start: bytes) -> Header:
-    line = start[: start.index(b"\r\n", 0, _LONGEST_LINE)].decode("ascii")
-    length, (_, family, *addresses) = len(line) + 2, line.split(" ")
-    if family == "UNKNOWN":
-        return Header(length)
-    client, _, port, _ = addresses
-    return Header(length, (str(ipaddress.ip_address(client)), int(port)))
-
-
-def _read_binary(start: bytes) -> Header | None:
-    command, family = start[len(_SIGNATURE)], start[len(_SIGNATURE) + 1] >> 4
-    length = _FIXED + int.from_bytes(start[_FIXED - 2 : _FIXED], "big")
-    if len(start) < length:
-        return None
-    size = {_IPV4: 4, _IPV6: 16}.get(family)
-    if command != _PROXIED or size is None:
-        return Header(length)
-    addresses = start[_FIXED:length]
-    port = int.from_bytes(addresses[2 * size : 2 * size + 2], "big")
-    return Header(length, (str(ipaddress.ip_address(addresses[:size])), port))
-
-
-_log = structlog.get_logger(__name__)
 
 _HANDSHAKE = b"\x16"  # the type of a TLS client's first record (RFC 8446 section 5.1); no method of HTTP begins with it
 _NO_TLS = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n"
@@ -222,7 +154,7 @@ class Listener:
     async def _run(self, stream: trio.SocketStream | Replayed, tls: ssl.SSLContext | None, *, crowded: bool) -> None:
         if self.app is not None:
             app = self._marking(self.app, plain=tls is None, crowded=crowded)
-            await Connection(ASGIWrapper(app), self.config, self.shared, stream).run(tls)
+            await Connection(app, self.config, self.shared, stream).run(tls)
 
     def _marking(self, app: ASGIFramework, *, plain: bool, crowded: bool) -> ASGIFramework:
         """Return an application that is told what is wrong with the connection of a request.

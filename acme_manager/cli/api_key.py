@@ -159,7 +159,7 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
     """
     from prometheus_client import CollectorRegistry
 
-    from acme_manager.ring.identity import identity_from_json
+    from acme_manager.ring.storage_guard.identity import identity_from_json
     from acme_manager.services.audit.outbox import HostCommand, noted
     from acme_manager.storage.keys import IDENTITY
     from acme_manager.storage.vault import open_vault

@@ -25,7 +25,7 @@ from acme_manager.services.audit.outbox import HostCommand, leave, noted, outbox
 from acme_manager.services.private_ca.builtin_ca import request_intermediate, use_intermediate
 from acme_manager.services.runtime.storage import run_for_command
 from acme_manager.services.runtime.storage_node import storage_node
-from acme_manager.storage.embedded import administration
+from acme_manager.storage.embedded import administration, snapshots
 from acme_manager.storage.embedded.admin_client import Keeper
 from acme_manager.storage.embedded.decisions import listed
 from acme_manager.storage.embedded.folder import StorageFolder, in_use, open_storage_folder, snapshot_name
@@ -88,7 +88,7 @@ async def _run(action: str, arguments: list[str], flags: Flags) -> int:
             case "snapshot":
                 file = in_folder(Path(arguments[0]), snapshot_name(SystemClock().now()))
                 async with noted(config.vault, HostCommand("storage snapshot", "storage.snapshot", str(file))):
-                    await administration.save_snapshot(node, file, as_invoker)
+                    await snapshots.save_snapshot(node, file, as_invoker)
                 said = "Restoring it requires the storage secret, so keep a copy of the secret in a separate place"
                 print(f"{file} written and verified. {said}", file=beside(file))
             case "restore":
@@ -106,8 +106,8 @@ def _not_answering(path: Path) -> Conflict | NotFound:
 async def _restore(node: StorageNode, keeper: Keeper, file: Path) -> None:
     before = (await keeper.health()).cluster_id
     kept = node.folder.path / snapshot_name(SystemClock().now())
-    await administration.save_snapshot(node, kept)
-    await administration.restore_snapshot(node, file, open_named)
+    await snapshots.save_snapshot(node, kept)
+    await snapshots.restore_snapshot(node, file, open_named)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {kept}")
     with trio.move_on_after(_RESTORED):
         while True:
@@ -132,7 +132,7 @@ async def _begin_with(node: StorageNode, config: Config, flags: Flags, file: Pat
         run_for_command(config, flags, CollectorRegistry(), may_create=True),
         noted(config.vault, _restoring(file)),
     ):
-        await administration.restore_snapshot(node, file, open_named)
+        await snapshots.restore_snapshot(node, file, open_named)
     print(
         "The snapshot was restored. Start the server on this host first. Then start the other nodes, which must have "
         "empty storage directories"

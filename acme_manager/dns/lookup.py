@@ -21,21 +21,9 @@ from dns.rdatatype import AAAA, CAA, CNAME, NS, SOA, A, RdataType
 
 from acme_manager.config.model import AUTHORITATIVE, RESOLVERS, DnsConfig
 from acme_manager.dns.challenge import LONGEST_NAME, enclosing, within
-from acme_manager.dns.wire import (
-    HURRY,
-    KeptStreams,
-    NoReply,
-    Queries,
-    RefusedName,
-    Server,
-    alias_of,
-    delegated,
-    records_of,
-    referral,
-    targets,
-    unfit,
-    zone_of,
-)
+from acme_manager.dns.query import HURRY, NoReply, Queries, RefusedName, Server
+from acme_manager.dns.responses import alias_of, delegated, records_of, referral, targets, unfit, zone_of
+from acme_manager.dns.tcp_pool import KeptStreams
 from acme_manager.errors import DnsFailed
 from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.concurrency import together

@@ -15,7 +15,7 @@ from dns.rdatatype import TXT
 
 from acme_manager.dns.challenge import PERSIST_TYPE
 from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.wire import txt_values
+from acme_manager.dns.responses import txt_values
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.request import listed
 from acme_manager.errors import DnsFailed

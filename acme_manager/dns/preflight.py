@@ -18,8 +18,9 @@ from acme_manager.dns.credentials import Choice
 from acme_manager.dns.lookup import Lookup, remedy_for_unhosted_zone, remedy_for_views
 from acme_manager.dns.persist import PersistRecord, is_granted, record_line
 from acme_manager.dns.providers import KnowsItsZones
+from acme_manager.dns.query import Server
+from acme_manager.dns.responses import UNSEEN
 from acme_manager.dns.solver import DnsObserver, DnsSolver, DnsSolvers
-from acme_manager.dns.wire import UNSEEN, Server
 from acme_manager.domain.names import Identifier, missing_domain, parse_identifier
 from acme_manager.domain.request import Finding, merged
 from acme_manager.errors import DnsFailed

@@ -13,7 +13,8 @@ from dns.rdatatype import SOA, TXT
 
 from acme_manager.dns.challenge import ServerAnswer, TxtRecord
 from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.wire import UNSEEN, NoReply, Server, see, serials
+from acme_manager.dns.query import NoReply, Server
+from acme_manager.dns.responses import UNSEEN, see, serials
 from acme_manager.errors import DnsFailed
 from acme_manager.util.backoff import Pauses
 from acme_manager.util.concurrency import together

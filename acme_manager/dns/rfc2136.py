@@ -34,7 +34,9 @@ from acme_manager.config.address import split_server
 from acme_manager.dns.challenge import enclosing
 from acme_manager.dns.propagation import Timing
 from acme_manager.dns.providers import ProviderVariables
-from acme_manager.dns.wire import KeptStreams, Server, Talk, referral, zone_of
+from acme_manager.dns.query import Server
+from acme_manager.dns.responses import referral, zone_of
+from acme_manager.dns.tcp_pool import KeptStreams, Talk
 from acme_manager.domain.encoding import from_base64
 from acme_manager.errors import DnsFailed
 from acme_manager.net.errors import reason

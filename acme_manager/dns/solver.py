@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from functools import partial
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import attrs
 import structlog
 import trio
 from msgspec.structs import replace
-from prometheus_client import CollectorRegistry, Counter, Histogram
+from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import AUTO, Config, DnsConfig, DnsCredentials
 from acme_manager.dns.challenge import (
@@ -23,22 +22,24 @@ from acme_manager.dns.challenge import (
 )
 from acme_manager.dns.credentials import Choice, Secrets, Twins, Use, allowed, choose, has_sets, nobody, uses_of
 from acme_manager.dns.lookup import Lookup, Primary, remedy_for_unhosted_zone, remedy_for_views
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.persist import PersistSolver
 from acme_manager.dns.plugin import PluginProvider
 from acme_manager.dns.propagation import Awaited, Propagation, Visibility
 from acme_manager.dns.providers import KnowsItsZones, PatientProvider, ProviderInfo, is_there
+from acme_manager.dns.query import Server
+from acme_manager.dns.record_state import RecordState, choice_of
 from acme_manager.dns.registry import BUILT_IN, Registry
 from acme_manager.dns.rfc2136 import Rfc2136
-from acme_manager.dns.wire import Server
-from acme_manager.dns.writer import AT_ONCE, LONGEST_ORDER, DnsPace, RecordHolds, RecordWriter, Turns, choice_of
+from acme_manager.dns.writer import AT_ONCE, LONGEST_ORDER, RecordWriter
 from acme_manager.domain.names import missing_domain
 from acme_manager.errors import Complaint, ConfigInvalid, DnsFailed, Rejected
-from acme_manager.observability.metrics import from_zero
 from acme_manager.ports.challenges import Challenge, Trace
 from acme_manager.ports.clock import Clock
-from acme_manager.util.concurrency import Bell, background, together
+from acme_manager.util.concurrency import background, together
 
 _log = structlog.get_logger(__name__)
+
 
 REMOVAL_SECONDS = 60.0  # for all records of an order: plugins can take long, and change one record at a time
 CLEANUP_SECONDS = 10.0  # the same once it is cancelled, for example because the process stops
@@ -69,24 +70,42 @@ class DnsSolvers:
         metrics: DnsMetrics,
         registry: Registry = BUILT_IN,
         credentials: Mapping[str, DnsCredentials] | None = None,
+        *,
+        secrets: Secrets | None = None,
+        leads: Callable[[], bool] = lambda: True,
+        twins: Twins = nobody,
     ) -> None:
         self.metrics = metrics
-        self.holds = RecordHolds()
-        self.paces: dict[Choice, DnsPace] = {}
-        self.turns = Turns()
-        self.left: dict[TxtRecord, None] = {}  # could not be removed; services/orders/open_orders.py takes them
-        self.left_more = Bell()
-        self.secrets = Secrets()
-        self.leads: Callable[[], bool] = lambda: True  # whether orders are still this node's business
-        self.twins: Twins = nobody
+        self.records = RecordState()
+        self.secrets = secrets or Secrets()
+        self.leads = leads  # whether orders are still this node's business
+        self.twins = twins
         self._environ, self._registry, self._credentials = environ, registry, credentials or {}
         self._look_by(config)
 
     @classmethod
-    def of(cls, config: Config, metrics: CollectorRegistry, providers: Registry) -> DnsSolvers:
+    def of(
+        cls,
+        config: Config,
+        metrics: CollectorRegistry,
+        providers: Registry,
+        *,
+        secrets: Secrets | None = None,
+        leads: Callable[[], bool] = lambda: True,
+        twins: Twins = nobody,
+    ) -> DnsSolvers:
         """Create it for a configuration."""
         registry = providers.at(config)
-        return cls(config.dns, config.environ, DnsMetrics(metrics), registry, config.dns_credentials)
+        return cls(
+            config.dns,
+            config.environ,
+            DnsMetrics(metrics),
+            registry,
+            config.dns_credentials,
+            secrets=secrets,
+            leads=leads,
+            twins=twins,
+        )
 
     def _look_by(self, config: DnsConfig) -> None:
         self.lookup = Lookup(config)
@@ -135,7 +154,9 @@ class DnsSolvers:
 
     async def remove(self, record: TxtRecord) -> None:
         """Try once to remove a record, whichever order wrote it, unless another one needs it. Raises DnsFailed."""
-        writer = RecordWriter(self, lambda name: self.choose(record.provider, name, "")[0], {})
+        writer = RecordWriter(
+            self.records, self.metrics, self.chosen_provider, lambda name: self.choose(record.provider, name, "")[0], {}
+        )
         await writer.remove(record, patience=0.0)
 
     async def is_gone(self, record: TxtRecord) -> bool:
@@ -207,7 +228,9 @@ class DnsSolver:
 
     def __init__(self, shared: DnsSolvers, name: str, owner: str, ready: Mapping[Choice, PatientProvider]) -> None:
         self._shared, self._name, self._owner = shared, name, owner
-        self._writer = RecordWriter(shared, lambda name: self.choices(name)[0], ready)
+        self._writer = RecordWriter(
+            shared.records, shared.metrics, shared.chosen_provider, lambda name: self.choices(name)[0], ready
+        )
         self.observer = DnsObserver()
         self.type = CHALLENGE_TYPE  # or its variant for several accounts
 
@@ -217,7 +240,7 @@ class DnsSolver:
         With credentials that depend on the zone, this is known only once an order has been placed.
         """
         patience = trio.current_time() + LONGEST_ORDER / 2
-        for one, pace in self._shared.paces.items():
+        for one, pace in self._shared.records.paces.items():
             if self._name == (one.credentials or one.provider) and (closed := pace.closed(patience)):
                 raise closed
 
@@ -297,14 +320,14 @@ class DnsSolver:
                 if isinstance(provider, PluginProvider):
                     await lasting.enter_async_context(provider.lasting())
                     if provider.keeps:
-                        self._shared.turns.keeps.setdefault(choice_of(record), provider.keeps)
-            turn = await lasting.enter_async_context(self._shared.turns.taken(records))
+                        self._shared.records.turns.keeps.setdefault(choice_of(record), provider.keeps)
+            turn = await lasting.enter_async_context(self._shared.records.turns.taken(records))
             try:
                 async with self._naming_missing_domains(turn):
                     written = await together(put, turn, at_once=AT_ONCE)
                     there = [one for one in written if one is not None]
                     visibility = await self._visible(there, refused)
-                await self._shared.turns.visible(there, visibility)
+                await self._shared.records.turns.visible(there, visibility)
                 shown = {
                     one.place
                     for one, at in zip(turn, written, strict=True)
@@ -392,7 +415,7 @@ class DnsSolver:
 
     async def _withdraw(self, records: Sequence[TxtRecord]) -> None:
         for record in records:
-            self._shared.holds.drop(record)
+            self._shared.records.holds.drop(record)
         if not self._shared.leads():
             return  # the new leader has the order, and may need these very records
         async with background() as nursery:
@@ -424,43 +447,3 @@ async def _hurry(removal: trio.CancelScope) -> None:
         await trio.sleep_forever()
     finally:
         removal.deadline = min(removal.deadline, trio.current_time() + CLEANUP_SECONDS)
-
-
-_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
-
-
-class DnsMetrics:
-    """Labels: `provider` is as in `dns_challenge`, `action` is put or remove, `outcome` is ok or failed."""
-
-    def __init__(self, registry: CollectorRegistry) -> None:
-        counter, seconds = partial(Counter, registry=registry), partial(Histogram, registry=registry, buckets=_SECONDS)
-        told = "TXT records written and removed for dns-01 challenges."
-        self.changes = counter("acme_manager_dns_record_changes_total", told, ["provider", "action", "outcome"])
-        told = "Time a DNS provider took to write or remove one record."
-        self.change_seconds = seconds("acme_manager_dns_record_change_seconds", told, ["provider", "action"])
-        told = (
-            "Time from writing the last TXT record of an order until every queried name server returned all of its "
-            "records."
-        )
-        self.propagation_seconds = seconds("acme_manager_dns_propagation_seconds", told, ["provider", "outcome"])
-        told = "TXT records that could not be removed after a validation."
-        self.left_behind = counter("acme_manager_dns_records_left_behind_total", told, ["provider"])
-        told = "Leftover TXT records that were removed by a later cleanup."
-        self.removed_later = counter("acme_manager_dns_records_removed_later_total", told, ["provider"])
-
-    def begin(self, provider: str) -> None:
-        """Have the counters of a provider start at 0."""
-        from_zero(self.changes, [provider], ("put", "remove"), ("ok", "failed"))
-        for counter in (self.left_behind, self.removed_later):
-            from_zero(counter, [provider])
-
-    @contextmanager
-    def change(self, provider: str, action: str) -> Iterator[None]:
-        """Count and time a change to one record."""
-        began, outcome = trio.current_time(), "failed"
-        try:
-            yield
-            outcome = "ok"
-        finally:
-            self.changes.labels(provider, action, outcome).inc()
-            self.change_seconds.labels(provider, action).observe(trio.current_time() - began)

@@ -1,8 +1,8 @@
 """Versions of what nodes store and share, so that nodes of different releases can run side by side.
 
-A node says which version it reads (`ring/directory.py`). Once every node reads a newer one, the leader notes that in
-storage for good (`ring/identity.py`), and from then on it is written: `Cluster.format` tells. Older forms are read for
-ever.
+A node says which version it reads (`ring/member_registry.py`). Once every node reads a newer one, the leader notes that
+in storage for good (`ring/storage_guard/identity.py`), and from then on it is written: `Cluster.format` tells. Older
+forms are read for ever.
 
 | version | is |
 |---|---|

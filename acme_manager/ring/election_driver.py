@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import structlog
 import trio
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from acme_manager.domain import formats
 from acme_manager.errors import NotLeader, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.observability.deduplication import Told
+from acme_manager.ports.clock import Clock
 from acme_manager.ring.election import messages as ballots
 from acme_manager.ring.election.fence import Candidate, Fence
 from acme_manager.ring.election.leadership import HANDING_OVER, Leadership
@@ -27,10 +28,9 @@ from acme_manager.ring.election.messages import (
     WriteFence,
     Written,
 )
+from acme_manager.ring.interfaces import ElectionListener, ElectionTransport, GuardedFence
+from acme_manager.ring.shared_map.store import ReplicatedMap
 from acme_manager.util.concurrency import Alarm
-
-if TYPE_CHECKING:
-    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -46,8 +46,28 @@ class ElectionDriver:
     an event and its consequences.
     """
 
-    def __init__(self, node: Ring, core: Leadership) -> None:
-        self._node, self._core, self._fences = node, core, node.storage
+    def __init__(  # noqa: PLR0913 each dependency is explicit
+        self,
+        name: str,
+        core: Leadership,
+        *,
+        fences: GuardedFence,
+        transport: ElectionTransport,
+        shared_map: ReplicatedMap,
+        listener: ElectionListener,
+        why_not: Callable[[], Unavailable],
+        clock: Clock,
+        nursery: trio.Nursery,
+    ) -> None:
+        self._name = name
+        self._core = core
+        self._fences = fences
+        self._transport = transport
+        self._shared_map = shared_map
+        self._listener = listener
+        self._why_not = why_not
+        self._clock = clock
+        self._nursery = nursery
         self._alarm = Alarm(core.deadline, self._tick)
         self.run = self._alarm.run
         self._scopes: set[trio.CancelScope] = set()
@@ -94,9 +114,9 @@ class ElectionDriver:
         now = trio.current_time()
         if now - self._leaderless_since < after:
             return ""
-        if self._node.swim.core.has_namesake and self._node.directory.peers():
+        if self._transport.has_name_conflict():
             return (
-                f"another node in the cluster already has the name '{self._node.name}'; give each node a unique "
+                f"another node in the cluster already has the name '{self._name}'; give each node a unique "
                 "-ring.instance-id"
             )
         if (leader := self._core.leads_elsewhere(now)) is not None:
@@ -123,7 +143,7 @@ class ElectionDriver:
         """
         term = self.term()
         if term is None:
-            raise self._node.why_not()
+            raise self._why_not()
         with trio.CancelScope() as scope:
             self._scopes.add(scope)
             try:
@@ -152,7 +172,7 @@ class ElectionDriver:
         began at most `recent` seconds ago.
         """
         if self.term() is None:
-            raise self._node.why_not()
+            raise self._why_not()
         asked, since = self._readings, trio.current_time() - recent
         async with self._confirming:
             if self._confirmed <= asked and (self._confirmed_at <= since or self.trouble is not None):
@@ -165,7 +185,7 @@ class ElectionDriver:
                 f"{self.trouble}. Try again when storage is available"
             )
         if self.term() is None:
-            raise self._node.why_not()
+            raise self._why_not()
 
     # --- events
 
@@ -191,7 +211,7 @@ class ElectionDriver:
 
     async def handed_over(self) -> None:
         """Wait until another node leads. The caller sets a timeout."""
-        await self._until(lambda: self.leader() not in {None, self._node.name})
+        await self._until(lambda: self.leader() not in {None, self._name})
 
     async def vacate(self) -> None:
         """After `resign`, note in the fence record that nobody leads: then the next node starts without the others."""
@@ -214,12 +234,12 @@ class ElectionDriver:
         for effect in effects:
             match effect:
                 case Send():
-                    self._node.swim.send_ballot(effect.to, ballots.encode(self._node.name, effect.message))
+                    self._transport.send_ballot(effect.to, ballots.encode(self._name, effect.message))
                 case ReadFence():
-                    self._node.nursery.start_soon(self._read)
+                    self._nursery.start_soon(self._read)
                 case WriteFence():
                     self._tell_claim(effect.fence)
-                    self._node.nursery.start_soon(self._write, effect)
+                    self._nursery.start_soon(self._write, effect)
                 case BecameLeader():
                     self.terms_begun += 1
                     _log.info("leadership gained", term=effect.term)
@@ -232,15 +252,15 @@ class ElectionDriver:
                     else:
                         self._leaderless_since = trio.current_time()
                     self.changed.unpark_all()
-                    self._node.led_by(effect.name)
+                    self._listener.led_by(effect.name)
         self._alarm.moved()
         if self._core.fence is not self._shown:
             self._shown = self._core.fence
-            self._node.publish_fence()
+            self._listener.publish_fence()
 
     def _tell_claim(self, fence: Fence) -> None:
         """Log when this node begins to take over."""
-        claims, self._claims = self._claims, fence.claimant == self._node.name
+        claims, self._claims = self._claims, fence.claimant == self._name
         if self._claims and not claims:
             _log.warning(
                 "the cluster has no quorum and no leader: too few nodes are reachable for an election. This node "
@@ -283,7 +303,7 @@ class ElectionDriver:
                 self._perform(self._core.fence_unreadable(now))
         else:
             self.trouble = None
-            self._core.term_written(self._node.replica.copy.highest.term)
+            self._core.term_written(self._shared_map.highest.term)
             self._core.may_claim = self._fences.format() >= formats.SIGNS_OF_LIFE
             if self._fences.view.moving:
                 self._core.storage_replaced()
@@ -291,7 +311,7 @@ class ElectionDriver:
 
     async def _write(self, write: WriteFence) -> None:
         if not write.fence.since:
-            since = self._node.clock.now().isoformat(timespec="seconds")
+            since = self._clock.now().isoformat(timespec="seconds")
             write = replace(write, fence=replace(write.fence, since=since))
         outcome = Written.UNKNOWN
         try:

@@ -1,6 +1,6 @@
 """One node of the ring, as the rest of the program sees it: the shared map, the leader, and the members.
 
-Its parts find each other here. What belongs to none of them are events that concern several, and a few periodic tasks.
+`Ring` builds the parts, routes events between them (see interfaces.py), and runs a few periodic tasks.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any
 
 import attrs
@@ -35,27 +36,29 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
-from acme_manager.ring import directory
-from acme_manager.ring.belonging import Belonging, Resolve, Search
-from acme_manager.ring.directory import Directory, shown
+from acme_manager.ring import member_registry
+from acme_manager.ring.cluster_identity import Belonging
 from acme_manager.ring.election.fence import Fence, fence_from_json, fence_to_json
 from acme_manager.ring.election.leadership import Leadership
 from acme_manager.ring.election.leases import majority
 from acme_manager.ring.election_driver import ELECTED_BY, ElectionDriver
-from acme_manager.ring.fencing import StoredFence
+from acme_manager.ring.fence_store import StoredFence
+from acme_manager.ring.member_registry import Directory, shown
 from acme_manager.ring.members.membership import Membership
+from acme_manager.ring.membership_driver import Swim
 from acme_manager.ring.metrics import RingCollector
+from acme_manager.ring.peer_discovery import Resolve, Search
 from acme_manager.ring.protocol.envelope import Keyring
 from acme_manager.ring.protocol.meta import encode_meta, origin_of
 from acme_manager.ring.protocol.meta import parse_untrusted as parse_meta
-from acme_manager.ring.replica import Replica
+from acme_manager.ring.replica import Replica, encode_summary
 from acme_manager.ring.seeds import Resolver
 from acme_manager.ring.settings import RingSettings
 from acme_manager.ring.shared_map.entries import Stamp
-from acme_manager.ring.storage_watch import StorageWatch
-from acme_manager.ring.swim import Swim
+from acme_manager.ring.shared_map.store import ReplicatedMap
+from acme_manager.ring.storage_guard.driver import StorageWatch
 from acme_manager.ring.transport import UdpTcpTransport, Wire
-from acme_manager.ring.types import Member, MemberStatus
+from acme_manager.ring.types import Address, Member, MemberStatus
 from acme_manager.util.concurrency import Bell, background
 
 _log = structlog.get_logger(__name__)
@@ -71,8 +74,6 @@ _FENCE_KEY = "ring/fence"
 class Ring(Cluster):
     """The ports Cluster and SharedMap, for a node among others. Created by `open_ring`."""
 
-    nursery: trio.Nursery  # of all its tasks
-
     def __init__(
         self,
         settings: RingSettings,
@@ -82,13 +83,15 @@ class Ring(Cluster):
         clock: Clock,
         rng: random.Random,
         resolve: Resolve,
+        nursery: trio.Nursery,
+        on_forget: Callable[[str], None],
     ) -> None:
         now, config = trio.current_time(), settings.config
         self.settings = settings
         self.address = settings.address.advertised(transport.address)
         self.transport, self.clock = transport, clock
-        self.forgotten: Callable[[str], None] = lambda _address: None
-        """Told the address of each member that this node forgets."""
+        self._nursery = nursery
+        self.forgotten = on_forget
         self.ready = trio.Event()  # the others' state is here, there are no others, or waiting for it timed out
         self.heartbeats = 0
         self._api_url = settings.api_url
@@ -96,11 +99,29 @@ class Ring(Cluster):
         self.belonging = Belonging(lambda _origin: self._describe())
         self.wire = Wire(transport, settings.envelope)
         membership = Membership(config, self.name, self.address, encode_meta(self._api_url), rng, now)
-        self.swim = Swim(self, membership, rng)
-        self.replica = replica = Replica(self, starts=int(clock.now().timestamp()))
+        copy = ReplicatedMap()
+        self.directory = Directory(self.name, membership, copy.get, now)
+        self.swim = Swim(
+            settings,
+            membership,
+            wire=self.wire,
+            directory=self.directory,
+            belonging=self.belonging,
+            map_summary=partial(encode_summary, copy),
+            listener=self,
+            nursery=nursery,
+            rng=rng,
+        )
+        self.replica = replica = Replica(
+            settings,
+            copy,
+            transport=self.swim,
+            add_origin=self.belonging.sign,
+            leadership=self,
+            starts=int(clock.now().timestamp()),
+        )
         self.get, self.items, self.watch = replica.get, replica.items, replica.watch  # the port SharedMap
         self.put, self.put_all, self.remove = replica.put, replica.put_all, replica.remove
-        self.directory = Directory(self.name, membership, self.replica.copy.get, now)
         core = Leadership(settings.lease, self.name, rng, now)
         if settings.force_new_cluster:
             _log.warning(
@@ -113,18 +134,46 @@ class Ring(Cluster):
                 ),
             )
             core.force_new_cluster()
-        self._storage = StorageWatch(self, fences)
-        self.election = ElectionDriver(self, core)
-        self.search = Search(self, resolve)
+        self._storage = StorageWatch(
+            settings,
+            fences,
+            shared_map=replica,
+            directory=self.directory,
+            belonging=self.belonging,
+            quorum=self,
+            ready=self.ready,
+            on_checked=self.say_record,
+        )
+        self.election = ElectionDriver(
+            self.name,
+            core,
+            fences=self._storage,
+            transport=self.swim,
+            shared_map=copy,
+            listener=self,
+            why_not=self.why_not,
+            clock=clock,
+            nursery=nursery,
+        )
+        self.search = Search(
+            settings,
+            self.address,
+            resolve=resolve,
+            connector=self.swim,
+            directory=self.directory,
+            belonging=self.belonging,
+            fences=self._storage,
+            quorum=self,
+            synced=replica.synced,
+        )
 
-    async def start(self, nursery: trio.Nursery) -> None:
+    async def start(self) -> None:
         """Start all parts. The one that listens to the network starts last, so that nothing arrives too early."""
-        self.nursery = nursery
         for loop in (self.election.run, *self.replica.loops):
-            nursery.start_soon(loop)
+            self._nursery.start_soon(loop)
         self.belonging.found(await self.storage.first_look())
         for loop in (*self.swim.loops, self.storage.run, self._watch_records, self.search.run, self._begin, self._beat):
-            nursery.start_soon(loop)
+            self._nursery.start_soon(loop)
         self._members_changed()
         self.say_record()
 
@@ -139,7 +188,7 @@ class Ring(Cluster):
     def _describe(self) -> None:
         """Announce where the API is, and which cluster this node is in."""
         meta = encode_meta(self._api_url, self.belonging.origin)
-        self.swim.perform(self.swim.core.update_meta(meta, trio.current_time()))
+        self.swim.update_meta(meta)
 
     async def hand_over(self) -> None:
         """Give up leadership, and wait until another node has it, or it is noted that none has.
@@ -257,7 +306,7 @@ class Ring(Cluster):
             member=name,
         )
         self.election.forget(name)
-        self.swim.perform(self.swim.core.forget(name, trio.current_time()))
+        self.swim.forget(name)
         if member is not None:
             self.forgotten(member.address[0])
 
@@ -392,6 +441,26 @@ class Ring(Cluster):
             self.replica.sync_soon(member)
         self._members_changed()
 
+    def state_exchange_ended(self, address: Address) -> None:
+        """Record for peer discovery that an address has been contacted."""
+        self.search.tried.add(address)
+
+    def ballot_received(self, body: bytes) -> None:
+        """Pass an election message to the election driver. Raises BadPacket."""
+        self.election.receive_untrusted(body)
+
+    def entries_received(self, body: bytes) -> None:
+        """Pass a packet of entries to the replica."""
+        self.replica.receive(body)
+
+    def summary_received(self, peer: Member, body: bytes) -> None:
+        """Pass a peer's summary of the shared map to the replica. Raises BadPacket."""
+        self.replica.met(peer, body)
+
+    def sync_requested(self, body: bytes) -> bytes:
+        """Return the replica's reply to a sync request. Raises BadPacket."""
+        return self.replica.answer_untrusted(body)
+
     def _members_changed(self) -> None:
         self.belonging.members_changed(self.directory.ours())
         electorate = list(self.directory.electorate(self.storage.format(), self.storage.identity))
@@ -407,6 +476,10 @@ class Ring(Cluster):
         self.storage.members_changed()
 
     # --- events from leadership
+
+    def term(self) -> int | None:
+        """Return the term that this node leads, or None if this node is not the leader."""
+        return self.election.term()
 
     def other_leader(self) -> Member | None:
         """Return the leader, if it is another node."""
@@ -433,7 +506,7 @@ class Ring(Cluster):
         news = Bell()
 
         def changed(key: str, _value: bytes | None) -> None:
-            if key.endswith(f"/{directory.FACT}") and self.election.term() is not None:
+            if key.endswith(f"/{member_registry.FACT}") and self.election.term() is not None:
                 news.ring()
 
         with self.replica.watch("member/", changed):
@@ -461,9 +534,9 @@ class Ring(Cluster):
         """Publish what this node says about itself."""
         found = self.belonging.strangers(trio.current_time())
         strangers = sorted(f"{one.name} ({join_host_port(*one.address)})" for one in found)  # who may have our names
-        record = directory.NodeRecord(
+        record = member_registry.NodeRecord(
             version=__version__,
-            token=directory.token_of(self.name),
+            token=member_registry.token_of(self.name),
             health=self.swim.core.health_score,
             joining=not self.ready.is_set(),
             trouble=str(self.storage.trouble or ""),
@@ -471,7 +544,7 @@ class Ring(Cluster):
             reads=self.settings.reads,
             strangers=tuple(strangers[:_NAMED]),
         )
-        self.replica.put_fact(directory.FACT, msgspec.msgpack.encode(record))
+        self.replica.put_fact(member_registry.FACT, msgspec.msgpack.encode(record))
 
 
 @asynccontextmanager
@@ -484,28 +557,33 @@ async def open_ring(
     rng: random.Random,
     registry: CollectorRegistry | None = None,
     resolve: Resolve | None = None,
+    on_forget: Callable[[str], None] = lambda _address: None,
 ) -> AsyncIterator[Ring]:
     """Take part in the ring for the duration of a block. Does not wait for other nodes: see `Ring.ready`.
 
     At the end, the node hands over leadership and announces that it leaves, within 3 s. If the socket is lost, the
     block ends with that error: a member that no longer listens is worse than a dead one.
+
+    `on_forget` is called with the IP address of each member that an administrator removes through this node.
     """
-    ring = Ring(
-        settings,
-        transport=transport,
-        fences=fences,
-        clock=clock,
-        rng=rng,
-        resolve=resolve or Resolver(settings.address.host).addresses,
-    )
-    if registry is not None:
-        registry.register(RingCollector(ring))
-    _log.info(
-        "cluster gossip started", name=ring.name, address=join_host_port(*ring.address), seeds=len(settings.seeds)
-    )
-    _warn_if_open(ring)
     async with background() as nursery:
-        await ring.start(nursery)
+        ring = Ring(
+            settings,
+            transport=transport,
+            fences=fences,
+            clock=clock,
+            rng=rng,
+            resolve=resolve or Resolver(settings.address.host).addresses,
+            nursery=nursery,
+            on_forget=on_forget,
+        )
+        if registry is not None:
+            registry.register(RingCollector(ring))
+        _log.info(
+            "cluster gossip started", name=ring.name, address=join_host_port(*ring.address), seeds=len(settings.seeds)
+        )
+        _warn_if_open(ring)
+        await ring.start()
         try:
             yield ring
         finally:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
-from typing import TYPE_CHECKING
 
 import attrs
 import structlog
 import trio
 
 from acme_manager.errors import InvalidRequest, Unavailable
+from acme_manager.ring.interfaces import LeaderStatus, MapTransport
+from acme_manager.ring.settings import RingSettings
 from acme_manager.ring.shared_map.entries import (
     ENTRIES,
     MAX_VALUE,
@@ -24,16 +24,15 @@ from acme_manager.ring.shared_map.entries import (
     is_fact,
     parse_untrusted,
 )
+from acme_manager.ring.shared_map.large_values import KIND, PartAssembler, is_part, join, orphans, parts_of, split
 from acme_manager.ring.shared_map.store import Changed, ReplicatedMap, Watchers
 from acme_manager.ring.shared_map.sync import REPLY, REQUEST, SUMMARY, Request, Sync, answer, summary
 from acme_manager.ring.types import BadPacket, Member, PayloadKind
 from acme_manager.util.backoff import Pauses
 from acme_manager.util.concurrency import Bell
 
-if TYPE_CHECKING:
-    from acme_manager.ring.node import Ring
-
 _log = structlog.get_logger(__name__)
+
 
 _SYNC_PATIENCE = 5.0  # seconds for one request and its reply: up to 256 KiB each, over a slow link
 _GOSSIP_PATIENCE = 0.1  # seconds to wait for gossip before asking the leader
@@ -41,97 +40,6 @@ _ASK_AGAIN = 0.5
 _TIMES = 3  # repetitions: packets get lost, and a node that has everything sends no reply
 _PAUSES = Pauses(0.2, 1.0)  # between two announcements
 _EXPIRE_EVERY = 60.0
-
-
-# Values that are too large for one entry of the map: parts under keys of their own, and a header in the value's place.
-#
-#     certificate/alice/web    the header: a mark, the digest in hex, the number of parts
-#     part/<digest>/<number>   a part
-#
-# The digest is that of key and value, so every write has parts of its own. They are written before the header, and
-# those of the previous value removed after it. Copies receive entries in any order, so a value counts once all of its
-# parts are there. Nodes of the first release can't read a header: they skip the key, as they do with what they can't
-# share.
-
-KIND = "part"  # the first part of their keys
-_PREFIX = f"{KIND}/"
-_MARK = b"\0parts "  # no other value begins like this
-_MOST = 1024  # parts of a value; storage takes far smaller ones
-
-Read = Callable[[str], bytes | None]  # the raw value of a key
-
-
-def is_part(key: str) -> bool:
-    """Return whether a key has a part, not a value of its own."""
-    return key.startswith(_PREFIX)
-
-
-def split(key: str, value: bytes) -> tuple[bytes, dict[str, bytes]]:
-    """Return what to write under a key, and the parts to write before; there are none for values that fit."""
-    if len(value) <= MAX_VALUE:
-        return value, {}
-    digest = hashlib.sha256(key.encode() + b"\0" + value).hexdigest()[:32]
-    parts = [value[start : start + MAX_VALUE] for start in range(0, len(value), MAX_VALUE)]
-    header = _MARK + f"{digest} {len(parts)}".encode()
-    return header, dict(zip(parts_of(header), parts, strict=True))
-
-
-def parts_of(raw: bytes | None) -> list[str]:
-    """Return the keys of the parts that a raw value refers to."""
-    if raw is None or not raw.startswith(_MARK):
-        return []
-    digest, _, count = raw.removeprefix(_MARK).decode("ascii", "replace").partition(" ")
-    number_of = int(count) if count.isdecimal() and len(count) < 5 else 0
-    return [f"{_PREFIX}{digest}/{number}" for number in range(min(number_of, _MOST))]
-
-
-def join(raw: bytes, read: Read) -> bytes | None:
-    """Return the value that a raw one stands for; None as long as parts are missing."""
-    keys = parts_of(raw)
-    if not keys:
-        return raw
-    parts = [part for key in keys if (part := read(key)) is not None]
-    return b"".join(parts) if len(parts) == len(keys) else None
-
-
-class PartAssembler:
-    """Turns the entries that a copy receives into whole values, each as soon as all of its parts are there."""
-
-    def __init__(self, read: Read) -> None:
-        self._read = read
-        self._incomplete: dict[str, str] = {}  # by the key of a missing part: the key of the value
-
-    def take(self, entries: Iterable[Entry]) -> Iterator[tuple[str, bytes | None]]:
-        """Yield every key whose value has changed, with the value. The entries are in the copy already."""
-        for entry in entries:
-            if is_part(entry.key):
-                key = self._incomplete.pop(entry.key, "")
-                raw = self._read(key) if key else None
-                if raw is not None:
-                    yield from self._whole(key, raw)
-            elif entry.value is None:
-                yield entry.key, None
-            else:
-                yield from self._whole(entry.key, entry.value)
-
-    def _whole(self, key: str, raw: bytes) -> Iterator[tuple[str, bytes]]:
-        value = join(raw, self._read)
-        if value is not None:
-            yield key, value
-        else:
-            missing = next(part for part in parts_of(raw) if self._read(part) is None)
-            self._incomplete[missing] = key
-
-
-def orphans(items: Iterable[tuple[str, bytes]]) -> list[str]:
-    """Return the keys of parts that no value refers to: left by a leader that died, or that did not know of them."""
-    parts, used = set[str](), set[str]()
-    for key, raw in items:
-        if is_part(key):
-            parts.add(key)
-        else:
-            used.update(parts_of(raw))
-    return sorted(parts - used)
 
 
 class Announcements:
@@ -182,27 +90,45 @@ class Tally:
     entries_synced: int = 0  # entries received by sync, whichever side started it
 
 
+def encode_summary(copy: ReplicatedMap) -> bytes:
+    """Return a summary that peers can compare with their own copy."""
+    return encode(summary(copy))
+
+
 class Replica:
     """This node's copy. The `loops` must run.
 
     `starts` is a number that grows with every start of this node, such as the time. It stamps the node's own facts.
     """
 
-    def __init__(self, node: Ring, starts: int) -> None:
-        self.copy = ReplicatedMap()
+    def __init__(
+        self,
+        settings: RingSettings,
+        copy: ReplicatedMap,
+        *,
+        transport: MapTransport,
+        add_origin: Callable[[bytes], bytes],
+        leadership: LeaderStatus,
+        starts: int,
+    ) -> None:
+        self.copy = copy
         self.tally = Tally()
         self.synced = trio.Event()  # with any member, at least once
         self.tombstones_removed = Counter[str]()  # by kind of key
-        self._facts = f"member/{node.name}/"
+        self._facts = f"member/{settings.name}/"
         self._own: dict[str, bytes] = {}
-        self._node, self._starts = node, starts
+        self._config = settings.config
+        self._transport = transport
+        self._add_origin = add_origin
+        self._leadership = leadership
+        self._starts = starts
         self._reconciled: int | None = None
         self._seen = GapDetector()
         self._watchers, self._arrivals = Watchers(), PartAssembler(self.copy.get)
         self._changed = trio.lowlevel.ParkingLot()
-        self._arrived, self._waiting = trio.open_memory_channel[bytes](node.settings.config.handoff_queue)
+        self._arrived, self._waiting = trio.open_memory_channel[bytes](settings.config.handoff_queue)
         self._due: dict[str, tuple[Member, bytes]] = {}  # members to sync with, and the root that each has reported
-        self._announcements = Announcements(node.swim.announce)
+        self._announcements = Announcements(transport.announce)
         self._asked = Bell()
         self._asking_leader = trio.Lock()
         self._replicating, self._replicated = trio.Lock(), ZERO
@@ -295,7 +221,7 @@ class Replica:
                 await self._changed.park()
         while not self._has(stamp):
             async with self._asking_leader:  # another task may have fetched it while this one waited
-                leader = self._node.other_leader()
+                leader = self._leadership.other_leader()
                 if self._has(stamp):
                     return
                 if leader is not None and await self._sync(leader) and self.copy.highest >= stamp:
@@ -304,7 +230,7 @@ class Replica:
                     await trio.sleep(_ASK_AGAIN)
 
     def _has(self, stamp: Stamp) -> bool:
-        return self._seen.until >= stamp or (self._node.election.term() is not None and self.copy.highest >= stamp)
+        return self._seen.until >= stamp or (self._leadership.term() is not None and self.copy.highest >= stamp)
 
     async def replicated(self) -> None:
         """Return once another node has all that is in this copy now, or there is none: as the leader, ask one."""
@@ -313,7 +239,7 @@ class Replica:
             async with self._replicating:  # callers that come meanwhile share the next sync
                 if self._replicated >= stamp:
                     return
-                reached, peer = self.copy.highest, self._node.swim.any_peer()
+                reached, peer = self.copy.highest, self._transport.any_peer()
                 if peer is None:
                     return
                 if await self._sync(peer):
@@ -336,10 +262,6 @@ class Replica:
     def waiting(self) -> int:
         """Number of packets in the queue."""
         return self._arrived.statistics().current_buffer_used
-
-    def summary(self) -> bytes:
-        """Return a summary that peers can compare with their own copy."""
-        return encode(summary(self.copy))
 
     def met(self, peer: Member, body: bytes) -> None:
         """Compare a peer's summary with this copy, and sync if they differ. Raises BadPacket."""
@@ -366,15 +288,15 @@ class Replica:
     async def _forget_deletions(self) -> None:
         while True:
             await trio.sleep(_EXPIRE_EVERY)
-            before, term = Counter(self.copy.deleted), self._node.election.term()
+            before, term = Counter(self.copy.deleted), self._leadership.term()
             if self.copy.expire(trio.current_time(), leading=term is not None and term == self._reconciled):
                 self.tombstones_removed.update(before - self.copy.deleted)
 
     def _term_for(self, *keys: str) -> int:
         self.tally.writes_tried += len(keys)
-        term = self._node.election.term()
+        term = self._leadership.term()
         if term is None:
-            raise self._node.why_not()
+            raise self._leadership.why_not()
         if fact := next(filter(is_fact, keys), None):
             raise InvalidRequest(
                 f"internal error: the leader tried to write the per-node key '{fact}'; report this as a bug"
@@ -406,8 +328,8 @@ class Replica:
         """Send entries to all nodes: by gossip, or, if they are too long or too many, by having others sync."""
         for entry in entries:
             payload = bytes([PayloadKind.ENTRIES]) + encode([entry])
-            short = len(payload) <= self._node.settings.config.max_message
-            if not (short and self._node.swim.broadcast(entry.key, self._node.belonging.sign(payload))):
+            short = len(payload) <= self._config.max_message
+            if not (short and self._transport.broadcast(entry.key, self._add_origin(payload))):
                 self._announcements.soon(own=own)
 
     async def _take_in(self) -> None:
@@ -443,7 +365,7 @@ class Replica:
             while request is not None:
                 question = bytes([PayloadKind.SYNC_REQUEST]) + encode(request)
                 with trio.fail_after(_SYNC_PATIENCE):
-                    reply = await self._node.swim.ask(peer, question)
+                    reply = await self._transport.ask(peer, question)
                 if reply[:1] != bytes([PayloadKind.SYNC_REPLY]):
                     raise BadPacket("the answer is not a delta sync reply")
                 parsed = parse_untrusted(REPLY, reply[1:])
@@ -460,7 +382,7 @@ class Replica:
             return False
         self.tally.syncs += 1
         self.synced.set()
-        leader = self._node.other_leader()
+        leader = self._leadership.other_leader()
         if leader is not None and leader.name == peer.name:
             self._seen.complete(before)
         return True

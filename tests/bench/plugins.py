@@ -19,7 +19,9 @@ from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import Descriptions, PluginProvider, PluginSource
 from acme_manager.dns.providers import PatientProvider, Source
-from acme_manager.dns.registry import BuiltIn, LegoSource, ShippedSource
+from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.sources.lego import LegoSource
+from acme_manager.dns.sources.shipped import ShippedSource
 from tests.bench import machine
 from tests.bench.figures import say, table
 from tests.fakes.plugins import plugin, plugin_runner

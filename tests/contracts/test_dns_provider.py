@@ -12,8 +12,8 @@ import pytest
 
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.lookup import Lookup
+from acme_manager.dns.rate_limiter import DnsPace
 from acme_manager.dns.rfc2136 import Rfc2136, read_settings
-from acme_manager.dns.writer import DnsPace
 from acme_manager.ports.challenges import DnsProvider
 from acme_manager.util.concurrency import together
 from tests.integration.dns.servers import environ

@@ -11,8 +11,8 @@ import trio.testing
 
 from acme_manager.errors import NotFound
 from acme_manager.ring.node import Ring, open_ring
-from acme_manager.ring.replica import orphans
 from acme_manager.ring.settings import RingAddress, RingSettings
+from acme_manager.ring.shared_map.large_values import orphans
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.fakes.single_node import SingleNode

@@ -15,7 +15,8 @@ from cryptography.x509 import ObjectIdentifier, load_pem_x509_certificate
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.http_stores import HttpStoreConfig, MemcachedConfig, S3Config, WebrootConfig
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ChallengeNotFound
 from acme_manager.ports.challenges import Challenge, Solver

@@ -14,9 +14,11 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import enclosing
 from acme_manager.dns.lookup import Lookup, Primary, Records
-from acme_manager.dns.registry import BuiltIn, Factory, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
-from acme_manager.dns.wire import Server
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.query import Server
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn, Factory
 from acme_manager.errors import DnsFailed
 
 

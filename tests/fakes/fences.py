@@ -7,7 +7,7 @@ import trio
 from acme_manager.errors import StorageUnavailable
 from acme_manager.ring.election.fence import Fence
 from acme_manager.ring.election.messages import Written
-from acme_manager.ring.identity import StorageIdentity
+from acme_manager.ring.storage_guard.identity import StorageIdentity
 
 
 class MemoryFence:

@@ -17,7 +17,7 @@ from dns.rdatatype import CNAME, SOA, RdataType
 
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.wire import Server
+from acme_manager.dns.query import Server
 
 _HEAD = "@ 300 IN SOA ns host {serial} 60 60 600 60\n@ 300 IN NS ns\nns 300 IN A 127.0.0.1\n"
 

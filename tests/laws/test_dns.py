@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from acme_manager.dns.challenge import TxtRecord, challenge_name, challenge_value, enclosing, record_of, within
-from acme_manager.dns.wire import see
+from acme_manager.dns.responses import see
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.ports.challenges import Challenge
 

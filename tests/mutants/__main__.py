@@ -43,7 +43,7 @@ CORES = {
         ["services/orders"],
         [
             *(f"tests/unit/services/{one}" for one in ("orders", "certificates", "operations", "leader")),
-            *("tests/unit/issuance", "tests/unit/services/test_formats.py", "tests/unit/dns/test_pace.py"),
+            *("tests/unit/issuance", "tests/unit/services/test_formats.py", "tests/unit/dns/test_rate_limiter.py"),
             *(f"tests/unit/acme_server/test_{one}.py" for one in ("orders", "revocation")),
         ],
     ),

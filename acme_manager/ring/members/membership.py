@@ -1,7 +1,8 @@
 """The members of the ring: memberlist's SWIM with Lifeguard, as a pure core.
 
-It opens no socket and reads no clock. The driver (swim.py) passes in messages and the time, performs the effects that
-are returned, calls `tick` at `deadline`, and asks for `deadline` again after every call. Times are monotonic seconds.
+It opens no socket and reads no clock. The driver (membership_driver.py) passes in messages and the time, performs the
+effects that are returned, calls `tick` at `deadline`, and asks for `deadline` again after every call. Times are
+monotonic seconds.
 Nothing from the network makes it raise, except for Incompatible.
 """
 

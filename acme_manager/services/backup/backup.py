@@ -35,8 +35,8 @@ from acme_manager.domain.times import rfc3339
 from acme_manager.errors import BackupInvalid, Conflict, StaleVersion, Unavailable
 from acme_manager.observability.metrics import PREFIX
 from acme_manager.ports.storage import Storage
-from acme_manager.ring.fencing import StoredFence
-from acme_manager.ring.identity import StorageIdentity, identity_from_json
+from acme_manager.ring.fence_store import StoredFence
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
 from acme_manager.storage import keys
 from acme_manager.storage.keys import clean_prefix
 from acme_manager.storage.records import Records

@@ -64,7 +64,7 @@ def make_certificates(
     shared_names = SharedNames(base=base, audit=audit, renamed=issuing.store.renamed)
     leading.every(_SOON, "shared names", shared_names.run_once)
     leading.every(_INTERVAL, "pasted keys", pasted_keys.run_once, pasted_keys.bell)
-    leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, context.solvers.left_more)
+    leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, context.solvers.records.left_more)
     schedule_identity_scan(base, orders.revocations)
     removal = Removal(base=base, certificates=certificates, issuing=issuing)
     leading.every(_INTERVAL, "deletions", removal.finish_deletions)

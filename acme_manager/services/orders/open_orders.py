@@ -223,7 +223,7 @@ _KEPT = timedelta(days=30)  # by then, the provider or the zone is gone for good
 class LeftRecords:
     """TXT records that an order could not remove: the leader keeps trying, and storage has them for the next one.
 
-    Orders add them to `solvers.left`.
+    Orders add them to `solvers.records.left`.
     """
 
     solvers: DnsSolvers
@@ -238,11 +238,11 @@ class LeftRecords:
 
         Raises StorageUnavailable, StorageDenied.
         """
-        for record in tuple(self.solvers.left):
+        for record in tuple(self.solvers.records.left):
             value = {**record.trace(), "left_at": rfc3339(self.clock.now())}
             with suppress(StaleVersion):  # it is stored already
                 await self.storage.put(keys.LEFT_RECORD.at(self.prefix, _name(record)), value, expected=0)
-            self.solvers.left.pop(record, None)
+            self.solvers.records.left.pop(record, None)
 
     async def run_once(self) -> Mapping[str, int]:
         """Try to remove the records whose turn it is. Raises StorageUnavailable, StorageDenied."""

@@ -21,7 +21,7 @@ import trio
 from acme_manager.domain import formats
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import AcmeManagerError, StaleVersion, StorageDenied
-from acme_manager.ring.identity import identity_from_json
+from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.dirty_log import ChangeNotes, new_name, removable
 from acme_manager.storage import keys

@@ -14,13 +14,14 @@ from msgspec.structs import replace
 
 from acme_manager.build import manual
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.storage.embedded.administration import keep_snapshots, look_after
 from acme_manager.storage.embedded.certificates import replace_raft_certificate
 from acme_manager.storage.embedded.decisions import CLUSTER, RaftStanding, outdated, why_wait
 from acme_manager.storage.embedded.folder import DataMarker, said, shortage
+from acme_manager.storage.embedded.maintenance import look_after
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import CAREFUL, RunningBao, StorageNode, extend_policies, wait_until_usable
 from acme_manager.storage.embedded.program import DISK_FULL, BaoLog, require_version
+from acme_manager.storage.embedded.snapshots import keep_snapshots
 from acme_manager.storage.embedded.timeouts import PULSE, SILENCE, WRITE
 from acme_manager.storage.errors import ErrorResponse, NoResponse
 from acme_manager.util.backoff import Pauses

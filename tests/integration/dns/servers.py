@@ -16,8 +16,9 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig
-from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.wire import UNSEEN, Server, ServerAnswer
+from acme_manager.dns.challenge import ServerAnswer, TxtRecord
+from acme_manager.dns.query import Server
+from acme_manager.dns.responses import UNSEEN
 from acme_manager.util.concurrency import background
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import Address

@@ -12,9 +12,13 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.dns.lego_providers import lego_providers
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.providers import Source
-from acme_manager.dns.registry import VERIFIED, LegoSource, LexiconSource, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolver, DnsSolvers
+from acme_manager.dns.sources.base import VERIFIED
+from acme_manager.dns.sources.lego import LegoSource
+from acme_manager.dns.sources.lexicon import LexiconSource
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer

@@ -7,7 +7,8 @@ from dns.rdatatype import A
 from prometheus_client import CollectorRegistry
 
 from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.request import Finding
 from acme_manager.domain.token import Token

@@ -9,8 +9,10 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import DnsConfig
 from acme_manager.dev.zone import open_nameserver
-from acme_manager.dns.registry import LegoSource, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.lego import LegoSource
 from acme_manager.domain.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
 from tests.integration.dns.shipped import runner

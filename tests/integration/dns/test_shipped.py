@@ -13,8 +13,9 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.registry import Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
+from acme_manager.dns.solver import DnsSolver, DnsSolvers
 from acme_manager.domain.keys import describe
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer

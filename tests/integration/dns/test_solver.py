@@ -21,8 +21,9 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig, DnsZone
-from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
-from acme_manager.dns.wire import Server, ask
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.query import Server, ask
+from acme_manager.dns.solver import DnsSolver, DnsSolvers
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, Trace

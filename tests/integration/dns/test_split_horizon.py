@@ -10,9 +10,10 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsZone
-from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
-from acme_manager.dns.wire import Server, ServerAnswer
+from acme_manager.dns.challenge import ServerAnswer, TxtRecord
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.query import Server
+from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge

@@ -12,8 +12,10 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.config.model import AUTO, DnsCredentials
-from acme_manager.dns.registry import BuiltIn, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolver, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolver, DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed

@@ -8,7 +8,7 @@ import trio
 from dns.rdatatype import TXT
 from trio.testing import MockClock
 
-from acme_manager.dns.wire import NoReply, Server, ask
+from acme_manager.dns.query import NoReply, Server, ask
 from acme_manager.util.concurrency import background
 from tests.integration.dns.servers import reply, scripted
 from tests.parts.program import LOOPBACK, free_port

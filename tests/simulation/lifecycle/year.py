@@ -24,7 +24,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.forecast import Forecast, Kept
 from acme_manager.domain.keys import PrivateKey, fingerprint
 from acme_manager.errors import AcmeManagerError, BudgetSpent, CertificateExists, Unavailable
-from acme_manager.ring.identity import StorageIdentity, identity_to_json
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.wiring import Services
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.api.server import Header, read_header
+from acme_manager.api.proxy_protocol import Header, read_header
 
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
 V4 = bytes.fromhex("21 11 000c c0000207 0a000001 d431 01bb")

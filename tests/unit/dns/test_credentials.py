@@ -22,9 +22,11 @@ from acme_manager.config.model import (
     VaultConfig,
 )
 from acme_manager.dns.credentials import Choice, Secrets, choose
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.providers import PatientProvider
-from acme_manager.dns.registry import BuiltIn, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.domain.causes import classify
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import ConfigInvalid, DnsFailed, InvalidRequest

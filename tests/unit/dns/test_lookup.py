@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig, DnsZone
 from acme_manager.dns.lookup import Lookup
-from acme_manager.dns.wire import NoReply, Server, has_route
+from acme_manager.dns.query import NoReply, Server, has_route
 from acme_manager.errors import DnsFailed
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup
@@ -103,7 +103,7 @@ async def test_name_servers_are_asked_at_an_address_that_this_host_can_reach(
         await trio.lowlevel.checkpoint()
         return ip_address(server.address).version in routed
 
-    monkeypatch.setattr("acme_manager.dns.wire.has_route", has_route)
+    monkeypatch.setattr("acme_manager.dns.query.has_route", has_route)
     lookup = HalfReached({"example.test": "ns AAAA 2001:db8::1"})
     lookup.lost = lost
     servers = await lookup.authoritative("www.example.test")

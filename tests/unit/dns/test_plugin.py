@@ -15,10 +15,12 @@ from structlog.testing import capture_logs
 from acme_manager.config.model import Common, Config, DnsConfig, IssuerConfig, Plugin, VaultConfig
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.lookup import Lookup
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.plugin import Descriptions, PluginProvider, PluginSource, read_description, read_refusal
 from acme_manager.dns.propagation import Timing
-from acme_manager.dns.registry import BuiltIn, Registry, sources_of
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.registry import Registry, sources_of
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.domain.causes import classify
 from acme_manager.errors import LEADERS_LOG, ConfigInvalid, DnsFailed, InvalidRequest
 from acme_manager.plugin_runner import read_object
@@ -238,7 +240,7 @@ async def test_who_removes_all_values_of_a_name_does_so_once_no_order_needs_any(
         async with solvers.solver("mine").presented([first.trace()]):
             pass
         assert zone.read_text().split() == ["second", "first"]
-        assert list(solvers.left) == [first]  # to be removed later
+        assert list(solvers.records.left) == [first]  # to be removed later
         with pytest.raises(DnsFailed, match="another order uses the same name"):
             await solvers.remove(first)
     assert not zone.exists()

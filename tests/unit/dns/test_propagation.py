@@ -8,9 +8,10 @@ from dns.message import Message
 from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig, DnsZone
+from acme_manager.dns.challenge import ServerAnswer
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.propagation import Awaited, Propagation, Timing, explain, replaced
-from acme_manager.dns.wire import Server, ServerAnswer
+from acme_manager.dns.query import Server
 from acme_manager.errors import DnsFailed
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup

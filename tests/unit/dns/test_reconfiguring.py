@@ -6,7 +6,8 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Common, Config, DnsConfig, IssuerConfig, VaultConfig
 from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.solver import DnsSolvers
 from acme_manager.errors import ConfigInvalid
 
 VARIABLES = {"RFC2136_NAMESERVER": "127.0.0.1:53"}
@@ -26,7 +27,7 @@ def solvers(config: Config = CONFIG) -> DnsSolvers:
 async def test_other_variables_count_from_the_step_on_and_held_records_stay_held() -> None:
     shared = solvers()
     record = TxtRecord("rfc2136", "_acme-challenge.example.com", "value")
-    shared.holds.take(record)
+    shared.records.holds.take(record)
     lookup = shared.lookup
     other = {**VARIABLES, "RFC2136_POLLING_INTERVAL": "7"}
     async with shared.prepared(CONFIG, attrs.evolve(CONFIG, environ=other)) as step:
@@ -37,7 +38,7 @@ async def test_other_variables_count_from_the_step_on_and_held_records_stay_held
     async with shared.prepared(CONFIG, attrs.evolve(CONFIG, dns=DnsConfig(timeout=1.0))) as step:
         step()
     assert shared.lookup is not lookup
-    assert record in shared.holds
+    assert record in shared.records.holds
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,11 @@ from trio.testing import MockClock
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtRecord
 from acme_manager.dns.credentials import Use
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.propagation import Propagation
-from acme_manager.dns.registry import BuiltIn, Registry
-from acme_manager.dns.solver import CLEANUP_SECONDS, REMOVAL_SECONDS, DnsMetrics, DnsSolver, DnsSolvers
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import CLEANUP_SECONDS, REMOVAL_SECONDS, DnsSolver, DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed, InvalidRequest
 from acme_manager.ports.challenges import Challenge
@@ -247,8 +249,8 @@ def test_an_unknown_provider_is_refused_with_those_that_exist(shared: DnsSolvers
 
 async def test_nothing_is_kept_about_records_once_they_are_gone(solver: DnsSolver, shared: DnsSolvers) -> None:
     async with solver.presented(traces("a", "b")):
-        assert len(shared.holds) == 2
-    assert len(shared.holds) == 0
+        assert len(shared.records.holds) == 2
+    assert len(shared.records.holds) == 0
 
 
 async def test_who_can_not_write_at_a_name_writes_where_the_wildcard_leads(
@@ -271,13 +273,13 @@ async def test_who_can_not_write_at_a_name_writes_where_the_wildcard_leads(
     provider.records = records  # the process died
     await shared.solver("memory").remove(planned)
     assert provider.records == set()
-    assert shared.left == {}
+    assert shared.records.left == {}
 
     provider.foreign.add("www.cloud.test")
     with pytest.raises(DnsFailed, match=f"{own} is in no zone of ours"):
         async with solver.presented(planned):
             raise AssertionError("not reached")
-    assert shared.left == {}
+    assert shared.records.left == {}
 
 
 class ZonedProvider(MemoryProvider):

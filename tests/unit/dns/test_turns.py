@@ -18,10 +18,12 @@ from trio.testing import MockClock
 
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.challenge import TxtRecord
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.propagation import Propagation
-from acme_manager.dns.registry import BuiltIn, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
-from acme_manager.dns.wire import Server
+from acme_manager.dns.query import Server
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Trace
 from tests.fakes.clock import elapsed

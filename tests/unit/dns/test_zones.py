@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.config.model import DnsConfig, DnsZone
 from acme_manager.dns.lookup import ZoneRule, ZoneRules
-from acme_manager.dns.wire import Server
+from acme_manager.dns.query import Server
 
 NAME = "_acme-challenge.www.corp.example"
 WORLD = ZoneRule(resolvers=(Server("192.0.2.53"),), ask_authoritative=True, ask_resolvers=False, wait=0.0)

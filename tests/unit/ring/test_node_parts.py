@@ -18,11 +18,11 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from acme_manager.config.flags import MEMBERLIST_FLAGS, PREFIX, Flags
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
 from acme_manager.ports.storage import Versioned
-from acme_manager.ring import directory
-from acme_manager.ring.directory import NodeRecord
+from acme_manager.ring import member_registry
 from acme_manager.ring.election.fence import Fence, fence_to_json
 from acme_manager.ring.election.messages import Written
-from acme_manager.ring.fencing import StoredFence
+from acme_manager.ring.fence_store import StoredFence
+from acme_manager.ring.member_registry import NodeRecord
 from acme_manager.ring.protocol import meta
 from acme_manager.ring.protocol.envelope import Envelope, Keyring
 from acme_manager.ring.protocol.messages import Ack, Err, Ping, User, encode
@@ -91,7 +91,7 @@ def test_a_members_record_in_membership_is_marked_as_ours() -> None:
 def test_no_bytes_make_reading_a_record_fail(junk: bytes) -> None:
     for value in (junk, b"\xac" + junk):
         assert meta.parse_untrusted(value) is None or value[0] == 0xAC
-    directory.Directory("n", None, lambda _key: junk, 0.0).record("n")
+    member_registry.Directory("n", None, lambda _key: junk, 0.0).record("n")
 
 
 @pytest.mark.parametrize("foreign", [b"", b"\xff\x81\xa4role\xa3web", b"\x01\x01\x00", b"role=web"])
@@ -119,7 +119,7 @@ def test_the_state_of_a_member_follows_from_what_is_known(
     status: MemberStatus, record: NodeRecord | None, state: str
 ) -> None:
     member = Member(name="n1", address=("10.0.0.1", 7946), meta=meta.encode_meta("http://x"), status=status)
-    shown = directory.shown(member, record, AT, leader="n1", voters=("n1",))
+    shown = member_registry.shown(member, record, AT, leader="n1", voters=("n1",))
     assert (shown["state"], shown["heartbeat"]) == (state, AT)
     assert shown["tokens"][0] == 0
     assert (shown["address"], shown["url"], shown["voter"]) == ("10.0.0.1:7946", "http://x", True)
@@ -142,17 +142,17 @@ def test_a_member_says_whether_it_has_the_clusters_storage(record: NodeRecord, h
 
 def test_a_node_of_another_program_is_shown_with_what_is_known() -> None:
     serf = Member(name="serf", address=("2001:db8::1", 7946))
-    shown = directory.shown(serf, None, None, leader=None, voters=())
+    shown = member_registry.shown(serf, None, None, leader=None, voters=())
     assert shown["address"] == "[2001:db8::1]:7946"
     assert (shown["state"], shown["tokens"], shown["voter"]) == ("ACTIVE", [], False)
     assert not {"url", "version", "heartbeat", "health"} & set(shown)
 
 
 def test_a_nodes_token_is_its_own_and_never_the_leaders() -> None:
-    tokens = {directory.token_of(f"node{number}") for number in range(100)}
+    tokens = {member_registry.token_of(f"node{number}") for number in range(100)}
     assert len(tokens) == 100
     assert 0 not in tokens
-    assert directory.token_of("node1") == directory.token_of("node1")
+    assert member_registry.token_of("node1") == member_registry.token_of("node1")
 
 
 def test_the_goodbye_for_serf_is_in_its_own_dialect() -> None:

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from acme_manager.ring.belonging import Belonging
+from acme_manager.ring.cluster_identity import Belonging
 from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.identity import Mark, StorageIdentity
 from acme_manager.ring.protocol.meta import UNKNOWN, ClusterOrigin, encode_meta
+from acme_manager.ring.storage_guard.identity import Mark, StorageIdentity
 from acme_manager.ring.types import Member
 from acme_manager.services.health.monitors import strangers
 from tests.fakes.fences import MemoryFence

@@ -18,7 +18,7 @@ from acme_manager.domain.request import Reason
 from acme_manager.domain.token import token_to_secret
 from acme_manager.errors import RecordTooLarge
 from acme_manager.ports.issuance import PlacedOrder
-from acme_manager.ring.identity import identity_from_json
+from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.orders.records import OrderRecord, OrderRecords
 from acme_manager.storage.vault import strings_in, unpack
 from tests.fakes.storage import MemoryStorage

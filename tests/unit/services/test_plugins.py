@@ -11,8 +11,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from acme_manager.config.model import Common, DnsConfig, DnsCredentials, IssuerConfig, Plugin
-from acme_manager.dns.registry import BuiltIn, LegoSource, Registry, sources_of
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.registry import Registry, sources_of
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.sources.lego import LegoSource
 from acme_manager.services.health.checks import ProviderWatch
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.state import State

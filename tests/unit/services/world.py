@@ -15,8 +15,9 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Common, Config, DnsConfig, Flags, IssuerConfig, VaultConfig
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.plugin import Descriptions
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.rate_limits import PRESETS
 from acme_manager.domain.request import TokenParams

@@ -7,8 +7,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.dns.challenge import TxtRecord
-from acme_manager.dns.wire import Server, ServerAnswer
+from acme_manager.dns.challenge import ServerAnswer, TxtRecord
+from acme_manager.dns.query import Server
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.errors import DnsFailed, IssuanceFailed, Problem
 from acme_manager.ports.issuance import Step

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from acme_manager.domain import formats
 from acme_manager.errors import BackupInvalid, Conflict, StorageUnavailable
 from acme_manager.ports.storage import Versioned
-from acme_manager.ring.identity import StorageIdentity, identity_from_json, identity_to_json
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
 from acme_manager.services.backup.backup import (
     BackupReader,
     BackupStart,

@@ -13,9 +13,11 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.dns.challenge import record_of
+from acme_manager.dns.metrics import DnsMetrics
 from acme_manager.dns.propagation import Propagation
-from acme_manager.dns.registry import BuiltIn, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.open_orders import LeftRecords
@@ -151,7 +153,7 @@ async def test_what_an_earlier_process_left_and_nobody_could_remove_is_not_forgo
 async def test_they_are_in_storage_before_the_record_of_their_order_goes() -> None:
     async with open_world() as world:
         orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
-        left = orders.left_records.solvers.left
+        left = orders.left_records.solvers.records.left
         left.update(dict.fromkeys(map(record_of, traces("a", "b"))))
         stored = await world.certificates.request(ALICE, wish())
         assert len(await world.storage.list(LEFT)) == 2

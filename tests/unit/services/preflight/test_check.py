@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.providers import PatientProvider
-from acme_manager.dns.registry import Factory
 from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import Factory
 from acme_manager.domain.budget import WantedOrder
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, PrivateKey, make_csr, make_key

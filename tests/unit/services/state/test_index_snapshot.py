@@ -20,7 +20,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.storage import Versioned
-from acme_manager.ring.identity import StorageIdentity, identity_to_json
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.services.state import index_snapshot as module
 from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode

@@ -18,9 +18,9 @@ import trio
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from acme_manager.storage.embedded.administration import keep_snapshots
 from acme_manager.storage.embedded.folder import SnapshotPlan
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
+from acme_manager.storage.embedded.snapshots import keep_snapshots
 from acme_manager.util.concurrency import background
 from acme_manager.util.files import user_name
 from tests.integration.site import eventually

@@ -7,7 +7,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.dns.wire import HostAndPort, KeptStreams
+from acme_manager.dns.tcp_pool import HostAndPort, KeptStreams
 from tests.parts.program import PATIENCE
 
 

@@ -7,20 +7,23 @@ election, and about the shared map.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import attrs
 import structlog
 import trio
 
+from acme_manager.ring.cluster_identity import Belonging
+from acme_manager.ring.interfaces import GossipListener
+from acme_manager.ring.member_registry import Directory
 from acme_manager.ring.members.membership import Incompatible, Membership
 from acme_manager.ring.protocol.messages import Ack, Ping, User, encode
 from acme_manager.ring.protocol.meta import leave_intent
 from acme_manager.ring.protocol.streams import PushPull as StateMessage
 from acme_manager.ring.protocol.streams import StreamMessage
-from acme_manager.ring.transport import Reply
+from acme_manager.ring.settings import RingSettings
+from acme_manager.ring.transport import Reply, Wire
 from acme_manager.ring.types import (
     Address,
     BadPacket,
@@ -39,9 +42,6 @@ from acme_manager.ring.types import (
 )
 from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.concurrency import Alarm
-
-if TYPE_CHECKING:
-    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 
@@ -69,11 +69,30 @@ class Exchanges:
 class Swim:
     """One node's part in membership. The `loops` must run. It tells the node of events immediately, in their order."""
 
-    def __init__(self, node: Ring, core: Membership, rng: random.Random) -> None:
+    def __init__(  # noqa: PLR0913 each dependency is explicit
+        self,
+        settings: RingSettings,
+        core: Membership,
+        *,
+        wire: Wire,
+        directory: Directory,
+        belonging: Belonging,
+        map_summary: Callable[[], bytes],
+        listener: GossipListener,
+        nursery: trio.Nursery,
+        rng: random.Random,
+    ) -> None:
         self.core, self._rng = core, rng
         self.unknown = 0  # payloads that arrived
         self.exchanges = Exchanges()
-        self._node, self._config, self._wire = node, node.settings.config, node.wire
+        self._settings = settings
+        self._config = settings.config
+        self._wire = wire
+        self._directory = directory
+        self._belonging = belonging
+        self._map_summary = map_summary
+        self._listener = listener
+        self._nursery = nursery
         self._alarm = Alarm(core.deadline, self._tick)
         serve = partial(self._wire.serve, self._answer, _ANSWER_PATIENCE)
         self.loops = (self._alarm.run, self._read, serve, self._compare)  # if one raises, the node can't go on
@@ -90,12 +109,32 @@ class Swim:
         self._alarm.moved()
         return told
 
+    def set_seeds(self, addresses: Sequence[Address]) -> None:
+        """Replace the addresses through which this node joins the cluster."""
+        self.perform(self.core.set_seeds(addresses, trio.current_time()))
+
+    def exchange_state(self, member: Member) -> None:
+        """Start a push/pull exchange with a member."""
+        self.perform([StartPushPull(member.address, member.name)])
+
+    def update_meta(self, meta: bytes) -> None:
+        """Announce new metadata of this node."""
+        self.perform(self.core.update_meta(meta, trio.current_time()))
+
+    def forget(self, name: str) -> None:
+        """Remove a dead member from the member list."""
+        self.perform(self.core.forget(name, trio.current_time()))
+
+    def has_name_conflict(self) -> bool:
+        """Return True if this node has peers, and another node uses this node's name."""
+        return bool(self.core.has_namesake and self._directory.peers())
+
     async def leave(self) -> None:
         """Announce that this node leaves, and return when that has been sent. The caller sets a timeout."""
         if self._config.delegate_version:
-            own = self.core.member(self._node.name)
+            own = self.core.member(self._settings.name)
             assert own is not None
-            self.broadcast("serf leave", leave_intent(self._node.name, own.incarnation * 1000))
+            self.broadcast("serf leave", leave_intent(self._settings.name, own.incarnation * 1000))
             await trio.sleep(2 * self._config.gossip_interval)
         self.perform(self.core.leave(trio.current_time()))
         if not self.core.left():
@@ -134,7 +173,7 @@ class Swim:
                 case StartPushPull() | PingStream() | TellByStream():
                     self._begin(effect)
                 case StrangerMet():
-                    self._node.stranger_met(effect.node)
+                    self._listener.stranger_met(effect.node)
                 case Refused():
                     self._refused(effect)
         self._alarm.moved()
@@ -144,7 +183,7 @@ class Swim:
         if member.status is not change.before:
             say = _log.warning if member.status in {MemberStatus.SUSPECT, MemberStatus.DEAD} else _log.info
             say(f"member {member.status.name.lower()}", member=member.name, address=member.address[0])
-        self._node.member_changed(member)
+        self._listener.member_changed(member)
 
     def _refused(self, refused: Refused) -> None:
         key = f"{refused.name} {refused.reason}"
@@ -164,7 +203,7 @@ class Swim:
             self.exchanges.dropped += 1
             return
         self._under_way += 1
-        self._node.nursery.start_soon(self._exchange, effect)
+        self._nursery.start_soon(self._exchange, effect)
 
     async def _exchange(self, effect: StartPushPull | PingStream | TellByStream) -> None:
         try:
@@ -187,7 +226,7 @@ class Swim:
         finally:
             self._under_way -= 1
             if isinstance(effect, StartPushPull):
-                self._node.search.tried.add(effect.to)
+                self._listener.state_exchange_ended(effect.to)
 
     async def _push_pull(self, effect: StartPushPull) -> None:
         reply = await self._wire.ask(effect.to, self._state(join=effect.join))
@@ -217,7 +256,7 @@ class Swim:
             case StateMessage():
                 await reply(self._state(join=question.join))
                 self._merge(question, "", peer)
-            case Ping() if question.node in {"", self._node.name}:
+            case Ping() if question.node in {"", self._settings.name}:
                 await reply(Ack(sequence=question.sequence))
             case User():
                 answer = self._answer_to(question.payload)
@@ -243,16 +282,16 @@ class Swim:
 
     def any_peer(self) -> Member | None:
         """Return one of the other nodes that are alive, at random."""
-        peers = self._node.directory.peers()
+        peers = self._directory.peers()
         return self._rng.choice(peers) if peers else None
 
     def send_ballot(self, name: str, body: bytes) -> None:
         """Send a member a vote or a lease. It may get lost, but not all of them where only TCP gets through."""
-        if (member := self._node.directory.get(name)) is None:
+        if (member := self._directory.get(name)) is None:
             return
         payload = bytes([PayloadKind.LEADERSHIP]) + body
         if self.core.by_stream(name):
-            self.perform([TellByStream(member.address, name, self._node.belonging.sign(payload))])
+            self.perform([TellByStream(member.address, name, self._belonging.sign(payload))])
         else:
             self._tell(member, payload)
 
@@ -261,7 +300,7 @@ class Swim:
 
         If there are only a few, the first node notifies them all; passing it on is only worthwhile if there are more.
         """
-        peers = self._node.directory.peers()
+        peers = self._directory.peers()
         if not own and len(peers) <= _ANNOUNCE_TO:
             return
         digest = self._digest()
@@ -271,36 +310,36 @@ class Swim:
     async def _compare(self) -> None:
         """Send a random member a summary of this copy, now and then; if its own differs, it starts a sync."""
         while True:
-            await trio.sleep(self._rng.uniform(*self._node.settings.compare_period))
+            await trio.sleep(self._rng.uniform(*self._settings.compare_period))
             if (peer := self.any_peer()) is not None:
                 self._tell(peer, self._digest())
 
     async def ask(self, peer: Member, question: bytes) -> bytes:
         """Send a request over TCP, and return the reply. Raises OSError or BadPacket."""
-        reply = await self._wire.ask(peer.address, User(self._node.belonging.sign(question)))
+        reply = await self._wire.ask(peer.address, User(self._belonging.sign(question)))
         if not isinstance(reply, User):
             raise BadPacket(f"a request was answered with {type(reply).__name__}")
         return reply.payload
 
     def _tell(self, member: Member, payload: bytes) -> None:
-        self._wire.send(SendPacket(member.address, encode(User(self._node.belonging.sign(payload)))))
+        self._wire.send(SendPacket(member.address, encode(User(self._belonging.sign(payload)))))
 
     def _digest(self) -> bytes:
-        return bytes([PayloadKind.DIGEST]) + self._node.replica.summary()
+        return bytes([PayloadKind.DIGEST]) + self._map_summary()
 
     # --- payloads from others
 
     def _delivered(self, payload: bytes, source: Address) -> None:
         """Take a payload that arrived in a packet."""
-        read = self._node.belonging.read_untrusted(payload)
+        read = self._belonging.read_untrusted(payload)
         if read is None:
             return
         kind, body = read[:1], read[1:]
         try:
             if kind == bytes([PayloadKind.LEADERSHIP]):
-                self._node.election.receive_untrusted(body)
+                self._listener.ballot_received(body)
             elif kind == bytes([PayloadKind.ENTRIES]):
-                self._node.replica.receive(body)
+                self._listener.entries_received(body)
             elif kind == bytes([PayloadKind.DIGEST]):
                 self._met(read, source)
             else:
@@ -310,17 +349,17 @@ class Swim:
 
     def _met(self, state: bytes, address: Address) -> None:
         """Take the user state of the member at an address."""
-        peers = [peer for peer in self._node.directory.peers() if peer.address == address]
+        peers = [peer for peer in self._directory.peers() if peer.address == address]
         if peers and state[:1] == bytes([PayloadKind.DIGEST]):
-            self._node.replica.met(peers[0], state[1:])
+            self._listener.summary_received(peers[0], state[1:])
 
     def _answer_to(self, payload: bytes) -> bytes | None:
         """Return the reply to a request over TCP; that to a vote or a lease is empty."""
-        read = self._node.belonging.read_untrusted(payload)
+        read = self._belonging.read_untrusted(payload)
         if read is not None and read[:1] == bytes([PayloadKind.LEADERSHIP]):
-            self._node.election.receive_untrusted(read[1:])
+            self._listener.ballot_received(read[1:])
             return b""
         if read is None or read[:1] != bytes([PayloadKind.SYNC_REQUEST]):
             self.unknown += read is not None
             return None
-        return bytes([PayloadKind.SYNC_REPLY]) + self._node.replica.answer_untrusted(read[1:])
+        return bytes([PayloadKind.SYNC_REPLY]) + self._listener.sync_requested(read[1:])

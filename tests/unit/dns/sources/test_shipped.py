@@ -12,7 +12,8 @@ import pytest
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import PluginProvider
-from acme_manager.dns.registry import read_variables, web_variables
+from acme_manager.dns.sources.base import web_variables
+from acme_manager.dns.sources.shipped import read_variables
 from acme_manager.errors import ConfigInvalid
 from acme_manager.plugin_runner import INTERPRETER, plugin_file
 from acme_manager.shipped_plugin import SHIPPED, Shipped

@@ -13,7 +13,7 @@ from acme_manager.ports.storage import Storage
 from acme_manager.ring.election.fence import Fence, fence_from_json, fence_to_json
 from acme_manager.ring.election.leases import LeaseConfig
 from acme_manager.ring.election.messages import Written
-from acme_manager.ring.identity import StorageIdentity, identity_from_json, identity_to_json
+from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
 
 _log = structlog.get_logger(__name__)
 

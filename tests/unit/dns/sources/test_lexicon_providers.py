@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from acme_manager.dns.lego_providers import lego_providers
-from acme_manager.dns.registry import LexiconProvider, lexicon_providers
+from acme_manager.dns.sources.lexicon import LexiconProvider, lexicon_providers
 from acme_manager.errors import ConfigInvalid
 
 SPEC = find_spec("lexicon")

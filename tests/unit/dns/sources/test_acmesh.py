@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import DnsConfig
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import PluginProvider
-from acme_manager.dns.registry import AcmeShSource
+from acme_manager.dns.sources.acmesh import AcmeShSource
 from acme_manager.errors import ConfigInvalid, DnsFailed
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner, plugin_file
 from acme_manager.util.clock import SystemClock

@@ -7,7 +7,7 @@ import dns.rrset
 import pytest
 from dns.flags import AA
 
-from acme_manager.dns.wire import alias_of, referral, see, usable, zone_of
+from acme_manager.dns.responses import alias_of, referral, see, usable, zone_of
 
 NAME = "_acme-challenge.www.example.test"
 

@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.errors import Conflict, NoQuorum, StorageUnavailable, WrongStorage
 from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.fencing import Written
-from acme_manager.ring.identity import StorageIdentity
+from acme_manager.ring.fence_store import Written
+from acme_manager.ring.storage_guard.identity import StorageIdentity
 from tests.fakes.fences import MemoryFence
 from tests.unit.ring.world import World, restart, until, virtually
 

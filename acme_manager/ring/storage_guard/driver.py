@@ -13,7 +13,7 @@ import json
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import structlog
 import trio
@@ -22,16 +22,23 @@ from msgspec.structs import replace
 from acme_manager.domain import formats
 from acme_manager.errors import Conflict, StorageDenied, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.observability.deduplication import Told
-from acme_manager.ring.directory import key_of
+from acme_manager.ring.cluster_identity import Belonging
 from acme_manager.ring.election.fence import Fence
 from acme_manager.ring.election.messages import Written
-from acme_manager.ring.fencing import StoredFence
-from acme_manager.ring.identity import Mark, Standing, StorageIdentity, StorageView, mark_from_json, mark_to_json
+from acme_manager.ring.fence_store import StoredFence
+from acme_manager.ring.interfaces import MapAccess, QuorumStatus
+from acme_manager.ring.member_registry import Directory, key_of
+from acme_manager.ring.settings import RingSettings
+from acme_manager.ring.storage_guard.identity import (
+    Mark,
+    Standing,
+    StorageIdentity,
+    StorageView,
+    mark_from_json,
+    mark_to_json,
+)
 from acme_manager.ring.types import MemberStatus
 from acme_manager.util.concurrency import Bell, ending_after
-
-if TYPE_CHECKING:
-    from acme_manager.ring.node import Ring
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -101,9 +108,28 @@ class StorageWatch:
     fence record more.
     """
 
-    def __init__(self, node: Ring, records: StoredFence) -> None:
-        self._node, self._records = node, records
-        self._reads, self._lease = node.settings.reads, node.settings.lease
+    def __init__(
+        self,
+        settings: RingSettings,
+        records: StoredFence,
+        *,
+        shared_map: MapAccess,
+        directory: Directory,
+        belonging: Belonging,
+        quorum: QuorumStatus,
+        ready: trio.Event,
+        on_checked: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._records = records
+        self._shared_map = shared_map
+        self._directory = directory
+        self._belonging = belonging
+        self._quorum = quorum
+        self._ready = ready
+        self._on_checked = on_checked  # called after each check of the storage identity
+        self._reads = settings.reads
+        self._lease = settings.lease
         self.voters: tuple[str, ...] = ()  # of the fence record that was last read
         self.tried_fence = False  # whether it has tried to read the fence record
         self.trouble: WrongStorage | None = None  # why this node must not use its storage
@@ -127,7 +153,7 @@ class StorageWatch:
     @property
     def mark(self) -> Mark | None:
         """What the last leader has published about the cluster's storage."""
-        value = self._node.replica.copy.get(_MARK_KEY)
+        value = self._shared_map.copy.get(_MARK_KEY)
         with suppress(ValueError):
             return None if value is None else mark_from_json(json.loads(value))
         return None
@@ -189,15 +215,15 @@ class StorageWatch:
         while self._leads():  # noqa: ASYNC110 no longer than until the fence record is read again
             await trio.sleep(0.1)
         with trio.move_on_after(self._lease.lease):
-            while self._node.election.leader() is None:  # noqa: ASYNC110 it may take a while to hear from one
+            while self._quorum.leader() is None:  # noqa: ASYNC110 it may take a while to hear from one
                 await trio.sleep(0.1)
-        if (leader := self._node.election.leader()) is not None:
+        if (leader := self._quorum.leader()) is not None:
             raise Conflict(
                 f"'{leader}' still leads the cluster and uses a different storage than this node: first stop all "
                 f"nodes that use the same storage as '{leader}'"
             )
-        cut_off = self._node.cut_off(MemberStatus.LEFT)
-        if cut_off is not None and not self._node.settings.force_new_cluster:
+        cut_off = self._quorum.cut_off(MemberStatus.LEFT)
+        if cut_off is not None and not self._settings.force_new_cluster:
             raise cut_off  # there may be a leader that this node does not know
         mark = self.mark
         _log.warning(
@@ -213,8 +239,8 @@ class StorageWatch:
     async def read(self) -> tuple[Fence | None, int]:
         """Return the fence record and its version, once this node has joined. Raises WrongStorage."""
         fence = await self._read_fence()
-        if not self._node.ready.is_set():
-            await self._node.ready.wait()
+        if not self._ready.is_set():
+            await self._ready.wait()
             fence = await self._read_fence()
         if fence != self._familiar or not self._leads():
             await self._look()
@@ -259,7 +285,7 @@ class StorageWatch:
         """Look again if that could change anything: the leader has published a new mark."""
         mark = self.mark
         if mark is not None:
-            self._node.belonging.joined(mark)
+            self._belonging.joined(mark)
         if not self.view.proven or self.trouble is not None or mark is None or mark.identity != self.view.identity:
             self._changed.ring()
 
@@ -270,8 +296,8 @@ class StorageWatch:
             "can't verify that this node uses the cluster's storage; retrying. If this persists, check that storage "
             "is available",
         )
-        with self._node.replica.watch(_MARK_KEY, self._mark_changed):
-            await self._node.ready.wait()
+        with self._shared_map.watch(_MARK_KEY, self._mark_changed):
+            await self._ready.wait()
             mark = self.mark
             self._become(replace(self.view, first=mark.version if mark else 0))
             while True:
@@ -291,7 +317,7 @@ class StorageWatch:
                     await self._changed.wait()
 
     def _leads(self) -> bool:
-        return self._node.election.leader() == self._node.name
+        return self._quorum.leader() == self._settings.name
 
     async def _update(self) -> None:
         if self.trouble is not None or self._behind.is_set():
@@ -301,7 +327,7 @@ class StorageWatch:
             return
         mark = self.view.mark(self._records.place).after(self.mark)
         if mark != self.mark:
-            self._node.replica.write(_MARK_KEY, json.dumps(mark_to_json(mark)).encode())
+            self._shared_map.write(_MARK_KEY, json.dumps(mark_to_json(mark)).encode())
         self._become(replace(self.view, accepted=None))
 
     async def _write_identity(self) -> bool:
@@ -336,13 +362,14 @@ class StorageWatch:
 
         A voter that is gone may come back, and so may another node for a while: it counts with what it read last.
         """
-        node, since = self._node, trio.current_time() - self._lease.forget_after
-        peers = [peer for peer in node.directory.electorate() if peer.capable and (peer.present or peer.since > since)]
-        return min(map(node.directory.reads, {node.name, *node.voters, *(peer.name for peer in peers)}))
+        since = trio.current_time() - self._lease.forget_after
+        peers = [peer for peer in self._directory.electorate() if peer.capable and (peer.present or peer.since > since)]
+        names = {self._settings.name, *self._quorum.voters, *(peer.name for peer in peers)}
+        return min(map(self._directory.reads, names))
 
     def _joined(self) -> frozenset[tuple[str, int]]:
         """Return the other nodes that have said that they have joined, each with the number of its start."""
-        directory, copy = self._node.directory, self._node.replica.copy
+        directory, copy = self._directory, self._shared_map.copy
         names = [peer.name for peer in directory.peers() if (said := directory.record(peer.name)) and not said.joining]
         return frozenset((name, entry.stamp.term) for name in names if (entry := copy.entry(key_of(name))))
 
@@ -363,8 +390,8 @@ class StorageWatch:
             self._become(found)
             self._judge()
             self._doubt = ""
-            self._node.belonging.found(self.identity)
-            self._node.say_record()
+            self._belonging.found(self.identity)
+            self._on_checked()
 
     async def _compare(self) -> StorageView:
         """Read the identity record, and return what follows."""
@@ -383,7 +410,7 @@ class StorageWatch:
         if version != self.view.version:  # another leader may have replaced what this one has changed
             self._changes.forget()
         self.view = replace(self.view, identity=identity, version=version)
-        shared = self.mark, self._node.fence
+        shared = self.mark, self._quorum.fence
         found = self.view.looked(*shared, fence, leads=self._leads())
         if found.standing is Standing.SAME and self.view.proven and self._leads():
             lost = not await self._changes.are_there()

@@ -15,13 +15,17 @@ from acme_manager.dns.lego_providers import lego_providers
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import PluginProvider
 from acme_manager.dns.providers import Tier
-from acme_manager.dns.registry import BuiltIn, LegoSource, LexiconSource, Registry, ShippedSource, lexicon_providers
+from acme_manager.dns.registry import Registry
 from acme_manager.dns.rfc2136 import Rfc2136
+from acme_manager.dns.sources.builtin import BuiltIn
+from acme_manager.dns.sources.lego import LegoSource
+from acme_manager.dns.sources.lexicon import LexiconSource, lexicon_providers
+from acme_manager.dns.sources.shipped import ShippedSource
 from acme_manager.errors import ConfigInvalid, InvalidRequest
 from tests.fakes.zones import ServedLookup
 from tests.integration.dns.shipped import runner
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[4] / "docs"
 LOOKUP = Lookup(DnsConfig(resolvers=(("127.0.0.1", 9),)))
 DO = {"DO_AUTH_TOKEN": "t", "VAULT_TOKEN": "secret", "https_proxy": "http://proxy:3128"}
 
@@ -149,6 +153,7 @@ def test_updates_with_gss_tsig_are_left_to_lego(monkeypatch: pytest.MonkeyPatch)
     assert isinstance(sources.provider("dnsupdate", gss, LOOKUP), PluginProvider)
     assert list(sources.doubts("dnsupdate", gss)) == []
     monkeypatch.setattr(dns_registry, "find_spec", lambda _: None)
+    monkeypatch.setattr("acme_manager.dns.sources.builtin.find_spec", lambda _: None)
     (doubt,) = sources.doubts("dnsupdate", gss)
     assert "updates are not signed" in doubt.message
     assert isinstance(sources.provider("dnsupdate", gss, LOOKUP), Rfc2136)

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from acme_manager.ring.replica import PartAssembler, join, orphans, parts_of, split
 from acme_manager.ring.shared_map.entries import MAX_VALUE, Entry, Stamp
+from acme_manager.ring.shared_map.large_values import PartAssembler, join, orphans, parts_of, split
 
 KEY = "certificate/alice/web"
 

@@ -9,7 +9,7 @@ import trio
 import trustme
 from trio.testing import MockClock
 
-from acme_manager.api.hypercorn_connection import HandshakeFailed, _Turns, secured
+from acme_manager.api.tls_handshake import HandshakeFailed, _Turns, secured
 from acme_manager.net.errors import NEEDS_CERTIFICATE, reason
 
 QUICK = 0.3  # seconds; the limit under test

@@ -11,8 +11,10 @@ from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
 from acme_manager.dns.credentials import Choice
-from acme_manager.dns.registry import BuiltIn, Registry
-from acme_manager.dns.solver import DnsMetrics, DnsSolvers
+from acme_manager.dns.metrics import DnsMetrics
+from acme_manager.dns.registry import Registry
+from acme_manager.dns.solver import DnsSolvers
+from acme_manager.dns.sources.builtin import BuiltIn
 from acme_manager.errors import DnsFailed
 from tests.unit.dns.fakes import MemoryProvider
 from tests.unit.dns.test_solver import OFFLINE, traces
@@ -55,7 +57,7 @@ async def test_a_provider_that_takes_few_changes_at_once_gets_few_and_that_is_re
     async with shared.solver("memory").presented(many):
         assert len(provider.records) == 40
     assert provider.records == set()
-    assert shared.paces[Choice("memory")].at_once == 2
+    assert shared.records.paces[Choice("memory")].at_once == 2
 
     provider.calls.clear()
     async with shared.solver("memory").presented(many):
@@ -66,7 +68,7 @@ async def test_a_provider_that_takes_few_changes_at_once_gets_few_and_that_is_re
     async with shared.solver("memory").presented(many):
         pass
     assert provider.busiest == 16
-    assert shared.paces[Choice("memory")].at_once == 2  # 4 were tried again, and refused
+    assert shared.records.paces[Choice("memory")].at_once == 2  # 4 were tried again, and refused
 
 
 async def test_an_outage_is_outlasted_for_half_of_the_time_that_the_order_has(

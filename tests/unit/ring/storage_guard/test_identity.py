@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import certificate_from_json
 from acme_manager.ring.election.fence import Fence
-from acme_manager.ring.identity import (
+from acme_manager.ring.storage_guard.identity import (
     Mark,
     Standing,
     StorageIdentity,

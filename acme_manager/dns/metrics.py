@@ -1,0 +1,51 @@
+"""Prometheus metrics of TXT record changes and DNS propagation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import trio
+from prometheus_client import CollectorRegistry, Counter, Histogram
+
+from acme_manager.observability.metrics import from_zero
+
+_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
+
+
+class DnsMetrics:
+    """Labels: `provider` is as in `dns_challenge`, `action` is put or remove, `outcome` is ok or failed."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        counter, seconds = partial(Counter, registry=registry), partial(Histogram, registry=registry, buckets=_SECONDS)
+        told = "TXT records written and removed for dns-01 challenges."
+        self.changes = counter("acme_manager_dns_record_changes_total", told, ["provider", "action", "outcome"])
+        told = "Time a DNS provider took to write or remove one record."
+        self.change_seconds = seconds("acme_manager_dns_record_change_seconds", told, ["provider", "action"])
+        told = (
+            "Time from writing the last TXT record of an order until every queried name server returned all of its "
+            "records."
+        )
+        self.propagation_seconds = seconds("acme_manager_dns_propagation_seconds", told, ["provider", "outcome"])
+        told = "TXT records that could not be removed after a validation."
+        self.left_behind = counter("acme_manager_dns_records_left_behind_total", told, ["provider"])
+        told = "Leftover TXT records that were removed by a later cleanup."
+        self.removed_later = counter("acme_manager_dns_records_removed_later_total", told, ["provider"])
+
+    def begin(self, provider: str) -> None:
+        """Have the counters of a provider start at 0."""
+        from_zero(self.changes, [provider], ("put", "remove"), ("ok", "failed"))
+        for counter in (self.left_behind, self.removed_later):
+            from_zero(counter, [provider])
+
+    @contextmanager
+    def change(self, provider: str, action: str) -> Iterator[None]:
+        """Count and time a change to one record."""
+        began, outcome = trio.current_time(), "failed"
+        try:
+            yield
+            outcome = "ok"
+        finally:
+            self.changes.labels(provider, action, outcome).inc()
+            self.change_seconds.labels(provider, action).observe(trio.current_time() - began)
