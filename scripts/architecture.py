@@ -21,7 +21,9 @@ _FILES = "Files that many use. Each opens with a line that says what it is"
 def tree(_present: Rows) -> Rows:
     """Return a row for each place: its layer, what it is, and by which modules others enter it."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    order, _, rooms = project["tool"]["importlinter"]["contracts"]
+    contracts = {contract["type"]: contract for contract in project["tool"]["importlinter"]["contracts"]}
+    order = contracts["layers"]
+    rooms = contracts["protected"]
     rows = [["", "place", "is", "doors"]]
     for number, layer in enumerate(order["layers"], 1):
         names = layer.split(" | ")

@@ -5,9 +5,7 @@ Names are strings: absolute, lower case, without the final dot.
 
 from __future__ import annotations
 
-import os
 import socket
-import struct
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -19,12 +17,10 @@ import dns.inet
 import dns.message
 import dns.name
 import dns.rdtypes.ANY.TXT
-import msgspec
 import trio
 from dns.message import Message
-from dns.rcode import SERVFAIL
-from dns.rdataclass import IN
-from dns.rdatatype import OPT, SOA, RdataType
+from dns.rcode import SERVFAIL, Rcode
+from dns.rdatatype import SOA, RdataType
 from dns.rdatatype import to_text as type_text
 
 from acme_manager.config.address import join_host_port
@@ -34,7 +30,6 @@ from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.concurrency import Turn
 
 _PAYLOAD = 1232  # bytes that pass every link without fragmentation
-_EDNS = struct.pack(">BHHIH", 0, OPT, _PAYLOAD, 0, 0)  # RFC 6891 section 6.1.2
 # The shares of `patience` for each try, and whether it goes over TCP: servers that limit their rate drop packets.
 _TRIES = ((0.2, False), (0.4, False), (0.4, True))
 _LARGEST = 65535
@@ -67,24 +62,25 @@ class NoReply(Exception):
     """A server gave no usable response. The text continues a sentence that starts with the server."""
 
 
-class _Question(msgspec.Struct, frozen=True):
-    name: dns.name.Name
-    kind: RdataType
-    recurse: bool
-    validated: bool = True  # whether a resolver may refuse to answer because of DNSSEC
-    id: int = msgspec.field(default_factory=lambda: int.from_bytes(os.urandom(2)))
+def _make_query(name: str, kind: RdataType, *, recurse: bool, validated: bool) -> Message:
+    """Return a query with EDNS. If `validated` is False, the query asks resolvers to skip DNSSEC validation."""
+    flags = dns.flags.Flag(0)
+    if recurse:
+        flags |= dns.flags.RD
+    if not validated:
+        flags |= dns.flags.CD
+    return dns.message.make_query(dns.name.from_text(name + "."), kind, use_edns=0, payload=_PAYLOAD, flags=flags)
 
-    def to_wire(self) -> bytes:
-        """Return the query in wire format (RFC 1035 section 4.1), with EDNS."""
-        flags = (dns.flags.RD if self.recurse else 0) | (0 if self.validated else dns.flags.CD)
-        head = struct.pack(">6H", self.id, flags, 1, 0, 0, 1)
-        return b"".join([head, self.name.to_wire() or b"", struct.pack(">2H", self.kind, IN), _EDNS])
 
-    def answered_by(self, message: Message) -> bool:
-        """Return whether a message is the response to this query. Servers that can't read a query may omit it."""
-        asked = [(one.name, one.rdtype) for one in message.question]
-        right = asked == [(self.name, self.kind)] or (not asked and message.rcode() != 0)
-        return message.id == self.id and bool(message.flags & dns.flags.QR) and right
+def _is_response(message: Message, query: Message) -> bool:
+    """Return True if the message is the response to the query.
+
+    Unlike dnspython's check, this accepts any error response without a question section: servers that can't read a
+    query may omit the section.
+    """
+    if message.question:
+        return query.is_response(message)
+    return message.id == query.id and bool(message.flags & dns.flags.QR) and message.rcode() != Rcode.NOERROR
 
 
 async def ask(
@@ -96,7 +92,7 @@ async def ask(
     """
     tcp = False
     try:
-        question = _Question(dns.name.from_text(name + "."), kind, recurse, validated)
+        question = _make_query(name, kind, recurse=recurse, validated=validated)
         for share, tcp in _TRIES:
             with trio.move_on_after(patience * share):
                 return await _exchange(server, question, tcp=tcp)
@@ -120,26 +116,25 @@ async def has_route(server: Server) -> bool:
     return True
 
 
-async def _exchange(server: Server, question: _Question, *, tcp: bool) -> Message:
-    wire = question.to_wire()
+async def _exchange(server: Server, question: Message, *, tcp: bool) -> Message:
     if not tcp:
         with trio.socket.socket(dns.inet.af_for_address(server.address), socket.SOCK_DGRAM) as udp:
             await udp.connect((server.address, server.port))
-            await udp.send(wire)
+            await udp.send(question.to_wire())
             while (answer := _read(await udp.recv(_LARGEST), question)) is None:
                 pass
         if not answer.flags & dns.flags.TC:
             return answer
-    return await dns.asyncquery.tcp(dns.message.from_wire(wire), server.address, port=server.port)
+    return await dns.asyncquery.tcp(question, server.address, port=server.port)
 
 
-def _read(octets: bytes, question: _Question) -> Message | None:
+def _read(octets: bytes, question: Message) -> Message | None:
     """Return the response, or None for a packet that isn't one: anybody can send us packets."""
     try:
         message = dns.message.from_wire(octets)
     except (dns.exception.DNSException, ValueError):
         return None
-    return message if question.answered_by(message) else None
+    return message if _is_response(message, question) else None
 
 
 class RefusedName(DnsFailed):

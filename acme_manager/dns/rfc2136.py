@@ -2,18 +2,12 @@
 
 TCP, because a lost datagram would leave it unclear whether an update was made, and because some servers are slow over
 UDP. Connecting takes a third of the CPU time of a change, so orders in progress share connections.
-
-dnspython reads the responses. It would take 0.4 ms to write a signed update, ten times as long, and each order has two.
 """
 
 from __future__ import annotations
 
-import hmac
-import os
 import re
-import struct
 from collections.abc import Callable, Mapping
-from datetime import datetime
 from typing import TypeVar
 
 import attrs
@@ -21,13 +15,14 @@ import dns.exception
 import dns.flags
 import dns.message
 import dns.name
+import dns.rdtypes.ANY.TXT
 import dns.tsig
+import dns.update
 import trio
-from dns.opcode import UPDATE
 from dns.rcode import NOERROR, NOTAUTH, NOTZONE, NXDOMAIN, REFUSED, SERVFAIL
 from dns.rcode import to_text as rcode_text
-from dns.rdataclass import ANY, IN, NONE
-from dns.rdatatype import CNAME, SOA, TSIG, TXT
+from dns.rdataclass import IN
+from dns.rdatatype import CNAME, SOA, TXT
 from dns.tsig import HMAC_SHA1, HMAC_SHA224, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512, Key
 
 from acme_manager.config.address import split_server
@@ -41,18 +36,10 @@ from acme_manager.domain.encoding import from_base64
 from acme_manager.errors import DnsFailed
 from acme_manager.net.errors import reason
 from acme_manager.util.cache import ExpiringCache
-from acme_manager.util.clock import SystemClock
 from acme_manager.util.sockets import exactly
 
-ALGORITHMS = {
-    HMAC_SHA1: "sha1",
-    HMAC_SHA224: "sha224",
-    HMAC_SHA256: "sha256",
-    HMAC_SHA384: "sha384",
-    HMAC_SHA512: "sha512",
-}
+ALGORITHMS = (HMAC_SHA1, HMAC_SHA224, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512)
 _FUDGE = 300  # seconds by which clocks may differ
-_HEAD = 12  # octets
 T = TypeVar("T")
 PREFIXES = {"rfc2136": ("RFC2136_", "DNSUPDATE_"), "dnsupdate": ("DNSUPDATE_", "RFC2136_")}
 _ZONE_MEMORY = 300.0
@@ -165,10 +152,10 @@ class Rfc2136:
 
         async def update(stream: trio.SocketStream) -> tuple[str, dns.message.Message]:
             zone = known or found or await self._zone_of(stream, name)
-            reply = await self._update(stream, write_update(zone, name, value, ttl))
+            reply = await self._send(stream, write_update(zone, name, value, ttl))
             if found and reply.rcode() in _PERHAPS_ANOTHER_ZONE:
                 zone = await self._zone_of(stream, name)
-                reply = await self._update(stream, write_update(zone, name, value, ttl))
+                reply = await self._send(stream, write_update(zone, name, value, ttl))
             return zone, reply
 
         zone, reply = await self._talk(update)
@@ -190,32 +177,23 @@ class Rfc2136:
                 raise self._failed(f"is not authoritative for {name}: it refers to the servers of zone {below}", "zone")
         raise self._failed(f"is not authoritative for any zone that contains {name}", "zone")
 
-    async def _update(self, stream: trio.SocketStream, message: bytes) -> dns.message.Message:
-        """Send an update, signed if there is a key, and read the response."""
-        signed, mac = message, b""
-        if self._settings.key:
-            signed, mac = sign(message, self._settings.key, SystemClock().now())
-        reply = await self._answer(stream, signed, mac)
-        if reply.id != int.from_bytes(message[:2], "big") or not reply.flags & dns.flags.QR or reply.opcode() != UPDATE:
-            raise dns.exception.FormError
-        return reply
-
     async def _exchange(self, stream: trio.SocketStream, message: dns.message.Message) -> dns.message.Message:
         """Send a query, signed if there is a key, and read the response."""
-        if self._settings.key:
-            message.use_tsig(self._settings.key)
-        reply = await self._answer(stream, message.to_wire(), message.mac or b"")
-        if not message.is_response(reply):
-            raise dns.exception.FormError
+        reply = await self._send(stream, message)
         if reply.rcode() == NOTAUTH:  # to a query, PowerDNS says no more about a key
             raise dns.tsig.PeerBadKey
         return reply
 
-    async def _answer(self, stream: trio.SocketStream, message: bytes, mac: bytes) -> dns.message.Message:
-        """Send a message, and read the response (RFC 1035 section 4.2.2)."""
-        await stream.send_all(len(message).to_bytes(2, "big") + message)
+    async def _send(self, stream: trio.SocketStream, message: dns.message.Message) -> dns.message.Message:
+        """Send a query or an update, signed if there is a key, and return the response (RFC 1035 section 4.2.2)."""
+        if self._settings.key:
+            message.use_tsig(self._settings.key, fudge=_FUDGE)
+        await stream.send_all(message.to_wire(prepend_length=True))
         length = int.from_bytes(await exactly(stream, 2), "big")
-        return _read(await exactly(stream, length), self._settings.key, mac)
+        reply = _read(await exactly(stream, length), self._settings.key, message.mac or b"")
+        if not message.is_response(reply):
+            raise dns.exception.FormError
+        return reply
 
     def _failed(self, what: str, cause: str = "") -> DnsFailed:
         return DnsFailed(f"name server {self._server} {what}", server=self._server, cause=cause)
@@ -343,31 +321,13 @@ def _key(
     return Key(key_name, octets, chosen) if chosen and octets else None
 
 
-def write_update(zone: str, name: str, value: str, ttl: int | None) -> bytes:
+def write_update(zone: str, name: str, value: str, ttl: int | None) -> dns.update.UpdateMessage:
     """Return a message that adds a value to the TXT records of a name, or removes it if `ttl` is None."""
-    text = value.encode("ascii")
-    kind, seconds = (NONE, 0) if ttl is None else (IN, ttl)
-    return b"".join(
-        [
-            os.urandom(2),
-            struct.pack(">5H", UPDATE << 11, 1, 0, 1, 0),
-            *(_wire(zone), struct.pack(">2H", SOA, IN)),
-            *(_wire(name), struct.pack(">2HIHB", TXT, kind, seconds, len(text) + 1, len(text)), text),
-        ]
-    )
-
-
-def sign(message: bytes, key: Key, at: datetime) -> tuple[bytes, bytes]:
-    """Return a message with its signature, and the signature alone, which the response's depends on."""
-    name, algorithm = key.name.to_digestable(), key.algorithm.to_digestable()
-    time = int(at.timestamp()).to_bytes(6, "big") + struct.pack(">H", _FUDGE)
-    signed = b"".join([message, name, struct.pack(">HI", ANY, 0), algorithm, time, bytes(4)])
-    mac = hmac.digest(key.secret, signed, ALGORITHMS[key.algorithm])
-    data = b"".join([algorithm, time, struct.pack(">H", len(mac)), mac, message[:2], bytes(4)])
-    (more,) = struct.unpack_from(">H", message, _HEAD - 2)
-    record = b"".join([name, struct.pack(">2HIH", TSIG, ANY, 0, len(data)), data])
-    return b"".join([message[: _HEAD - 2], struct.pack(">H", more + 1), message[_HEAD:], record]), mac
-
-
-def _wire(name: str) -> bytes:
-    return dns.name.from_text(name).to_wire() or b""
+    update = dns.update.UpdateMessage(dns.name.from_text(zone))
+    owner = dns.name.from_text(name)
+    record = dns.rdtypes.ANY.TXT.TXT(IN, TXT, [value.encode("ascii")])
+    if ttl is None:
+        update.delete(owner, record)
+    else:
+        update.add(owner, ttl, record)
+    return update

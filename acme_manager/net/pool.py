@@ -1,7 +1,7 @@
 """HTTP connections to other servers, which are kept for further requests.
 
-They speak HTTP/1.1 over Trio's TLS streams. httpx's own transport could do this, and does if there is a
-proxy; but it takes more than twice the CPU time: it sends the head and the body of a request separately, each as a TLS
+They speak HTTP/1.1, with h11, over Trio's TLS streams. httpx's own transport could do this, and does if there is a
+proxy; but it takes much more CPU time: it sends the head and the body of a request separately, each as a TLS
 record with a system call of its own, and scans its whole pool before and after each request.
 """
 
@@ -11,18 +11,17 @@ import functools
 import math
 import os
 import ssl
-import sys
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+import h11
 import httpx
 import trio
 
 from acme_manager.net.errors import reason
-from acme_manager.net.http1 import END, ResponseHead, chunk_size, read_head, write_head
 from acme_manager.net.proxy_config import Proxy, proxy_for
 from acme_manager.net.proxy_transport import ThroughProxy
 from acme_manager.util.concurrency import take_turn
@@ -31,6 +30,7 @@ _NO_TIMEOUTS: Mapping[str, float] = {}
 _LONGEST_HEAD = 100 * 1024
 _CHUNK = 64 * 1024
 _CUT_OFF = "the connection was closed before the end of the response"
+_NOT_HTTP = "the response is not HTTP/1.1"
 _LONGEST_SOCKET_PATH = 107  # bytes
 _LONGEST_USE = 600.0  # seconds; then a new connection goes where the server's name leads by now
 
@@ -123,7 +123,7 @@ class KeptConnections(httpx.AsyncBaseTransport):
             if connection is not None:
                 connection.close()
             raise
-        return httpx.Response(head.status, headers=head.fields, stream=_Body(self, connection))
+        return httpx.Response(head.status_code, headers=head.headers.raw_items(), stream=_Body(self, connection))
 
     def give_back(self, connection: _Connection) -> None:
         """Keep a connection whose response has been read completely; close any other."""
@@ -176,107 +176,77 @@ class _Connection:
     def __init__(self, origin: Origin, stream: trio.abc.Stream, socket: trio.SocketStream) -> None:
         self.origin = origin
         self._stream, self._socket = stream, socket
-        self._arrived = bytearray()  # and not read yet
-        self._method = ""
-        self._left = 0  # octets up to the next chunk or the end
-        self._chunked, self._endless, self._lasting = False, False, False
+        self._http = _new_client_state()
+        self._lasting = False
         self._expires, self._timeouts = 0.0, _NO_TIMEOUTS
         self._last_use = trio.current_time() + _LONGEST_USE
 
     async def send(self, request: httpx.Request) -> None:
         """Send a whole request in one go, and wait for the begin of the response."""
-        self._method, self._timeouts, self._lasting = request.method, _timeouts(request), False
-        try:
-            head = write_head(request.method, request.url.raw_path, request.headers.raw)
-        except ValueError as error:
-            raise httpx.LocalProtocolError(str(error)) from error
+        self._timeouts = _timeouts(request)
+        self._lasting = False
+        message = _serialize_request(self._http, request)
         with _Phase(self._timeouts.get("write", math.inf), httpx.WriteError, httpx.WriteTimeout) as phase:
             broken: trio.BrokenResourceError | None = None
             try:
-                await self._stream.send_all(head + request.content)
+                await self._stream.send_all(message)
             except trio.BrokenResourceError as error:
                 broken = error
             if broken is not None:
                 with suppress(trio.BrokenResourceError):
-                    self._arrived += await self._stream.receive_some(_CHUNK)
-                if self._arrived:
-                    return  # the server has refused a long request before it has read all of it
+                    if early_response := await self._stream.receive_some(_CHUNK):
+                        self._http.receive_data(bytes(early_response))
+                        return  # the server has refused a long request before it has read all of it
                 raise broken
             phase.begin(self._timeouts.get("read", math.inf), httpx.ReadError, httpx.ReadTimeout)
-            self._arrived += await self._stream.receive_some(_CHUNK)
+            self._http.receive_data(bytes(await self._stream.receive_some(_CHUNK)))
 
-    async def head(self) -> ResponseHead:
-        """Return the status and the headers, once they are complete."""
-        while True:
-            searched = 0
-            while (end := END.search(self._arrived, searched)) is None:
-                searched = max(0, len(self._arrived) - len(b"\r\n\r"))
-                await self._more("the connection was closed without an answer")
-            with _readable():
-                head = read_head(bytes(self._arrived[: end.start()]), self._method)
-            del self._arrived[: end.end()]
-            if head.status >= httpx.codes.OK:
-                self._chunked, self._lasting = head.chunked, head.lasting
-                self._endless = head.length is None and not head.chunked
-                self._left = sys.maxsize if self._endless else head.length or 0
-                return head
+    async def head(self) -> h11.Response:
+        """Return the status and the headers, once they are complete. Skips informational (1xx) responses."""
+        event = await self._next_event(self._http)
+        while not isinstance(event, h11.Response):
+            event = await self._next_event(self._http)
+        if event.http_version not in {b"1.0", b"1.1"}:
+            raise httpx.RemoteProtocolError(_NOT_HTTP)
+        # With two lengths, the server and what is in between may not agree on where the next response begins.
+        names = {name for name, _ in event.headers}
+        self._lasting = not {b"content-length", b"transfer-encoding"} <= names
+        return event
 
     async def body(self) -> AsyncIterator[bytes]:
         """Yield the body of the response."""
-        if self._chunked:
-            await self._next_chunk()
-        while self._left:
-            if not self._arrived and not await self._receive():
-                if self._endless:
-                    return
-                raise httpx.RemoteProtocolError(_CUT_OFF)
-            part = bytes(self._arrived[: self._left])
-            del self._arrived[: self._left]
-            self._left -= len(part)
-            yield part
-            if self._chunked and not self._left:
-                if await self._line():
-                    raise httpx.RemoteProtocolError(
-                        "the remote server sent a malformed HTTP response (a chunk is longer than its declared size); "
-                        "try again, and check any proxy in between"
-                    )
-                await self._next_chunk()
+        http = self._http  # `begin_anew` replaces the attribute if the response is closed during the iteration
+        while http.their_state is h11.SEND_BODY:
+            event = await self._next_event(http)
+            if isinstance(event, h11.Data):
+                yield bytes(event.data)
 
-    async def _next_chunk(self) -> None:
-        with _readable():
-            self._left = chunk_size(await self._line())
-        if not self._left:
-            while await self._line():  # trailers
-                pass
-            self._chunked = False
-
-    async def _line(self) -> bytes:
-        while (end := self._arrived.find(b"\n")) < 0:
-            await self._more(_CUT_OFF)
-        line = bytes(self._arrived[:end])
-        del self._arrived[: end + 1]
-        return line.removesuffix(b"\r")
-
-    async def _more(self, otherwise: str) -> None:
-        """Receive more of a head or a line."""
-        if len(self._arrived) > _LONGEST_HEAD:
-            raise httpx.RemoteProtocolError(
-                "the remote server sent HTTP response headers that are too long; check the URL and any proxy in between"
-            )
-        if not await self._receive():
-            raise httpx.RemoteProtocolError(otherwise)
-
-    async def _receive(self) -> bool:
-        """Return whether more has arrived; otherwise the connection is closed."""
-        with _Phase(self._timeouts.get("read", math.inf), httpx.ReadError, httpx.ReadTimeout):
-            octets = await self._stream.receive_some(_CHUNK)
-        self._arrived += octets
-        return bool(octets)
+    async def _next_event(self, http: h11.Connection) -> object:
+        """Return the next h11 event of the response, and receive more data if necessary."""
+        in_body = http.their_state is h11.SEND_BODY
+        while True:
+            try:
+                event = http.next_event()
+            except h11.RemoteProtocolError as error:
+                _, closed = http.trailing_data
+                message = _describe_protocol_error(error, in_body=in_body, closed=closed)
+                raise httpx.RemoteProtocolError(message) from None  # h11 quotes the response, which may hold secrets
+            if event is not h11.NEED_DATA:
+                return event
+            with _Phase(self._timeouts.get("read", math.inf), httpx.ReadError, httpx.ReadTimeout):
+                http.receive_data(bytes(await self._stream.receive_some(_CHUNK)))
 
     def begin_anew(self, expires: float) -> bool:
         """Prepare for the next request. Returns False if the last one is incomplete or the server wants to close."""
         self._expires = min(expires, self._last_use)
-        return self._lasting and not (self._left or self._chunked or self._arrived)
+        http = self._http
+        self._http = _new_client_state()
+        if http.their_state is h11.SEND_BODY:  # callers need not read an empty body
+            with suppress(h11.RemoteProtocolError):
+                http.next_event()
+        unread, closed = http.trailing_data
+        complete = http.our_state is h11.DONE and http.their_state is h11.DONE
+        return self._lasting and complete and not unread and not closed
 
     def usable(self) -> bool:
         """Return whether an idle connection can be reused: not expired, and not readable, which would mean a close."""
@@ -377,10 +347,39 @@ class _Phase:
             raise self._broken(reason(error)) from error
 
 
-@contextmanager
-def _readable() -> Iterator[None]:
-    """Raise what httpx's own transports raise for a response that can't be read."""
+def _new_client_state() -> h11.Connection:
+    """Return the HTTP/1.1 state machine for one request and its response."""
+    return h11.Connection(h11.CLIENT, max_incomplete_event_size=_LONGEST_HEAD)
+
+
+def _serialize_request(http: h11.Connection, request: httpx.Request) -> bytes:
+    """Return the head and the body of a request. Raises httpx.LocalProtocolError."""
+    # h11 rejects whitespace around a value, as in a pasted token. Servers ignore that whitespace.
+    headers = [(name, value.strip(b" \t")) for name, value in request.headers.raw]
+    head = None
+    with suppress(h11.LocalProtocolError):  # its text quotes the header, which may be a token
+        head = h11.Request(method=request.method, target=request.url.raw_path, headers=headers)
+    if head is None:
+        raise httpx.LocalProtocolError("a header has characters that can't be sent")
     try:
-        yield
-    except ValueError as error:
-        raise httpx.RemoteProtocolError(str(error)) from error
+        return http.send(head) + http.send(h11.Data(data=request.content)) + http.send(h11.EndOfMessage())
+    except h11.LocalProtocolError as error:
+        raise httpx.LocalProtocolError(str(error)) from error
+
+
+def _describe_protocol_error(error: h11.RemoteProtocolError, *, in_body: bool, closed: bool) -> str:
+    """Return the message for a response that h11 can't parse. `closed` is True if the server closed the connection."""
+    if closed:
+        return _CUT_OFF if in_body else "the connection was closed without an answer"
+    if error.error_status_hint == httpx.codes.REQUEST_HEADER_FIELDS_TOO_LARGE:
+        return "the remote server sent HTTP response headers that are too long; check the URL and any proxy in between"
+    if in_body and "chunk footer" in str(error):
+        return (
+            "the remote server sent a malformed HTTP response (a chunk is longer than its declared size); "
+            "try again, and check any proxy in between"
+        )
+    if in_body:
+        return "the response has an invalid chunk"
+    if "Content-Length" in str(error) or "Transfer-Encoding" in str(error):
+        return "the response has invalid Content-Length or Transfer-Encoding headers"
+    return _NOT_HTTP

@@ -1,4 +1,4 @@
-"""What a small request over a kept TLS connection costs its client, beside httpx's own transport and h11."""
+"""What a small request over a kept TLS connection costs its client, beside httpx's own transport."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import h11
 import httpx
 import trio
 
-from acme_manager.net.http1 import END, read_head, write_head
 from acme_manager.net.pool import KeptConnections, body_of
 from tests.bench.figures import ratio, say, spread, table
 from tests.parts.tls import client_context, server_context
@@ -34,7 +33,7 @@ async def bench_http(rounds: int) -> None:
         "a request": lambda: KeptConnections(client_context(), most=1, idle=60),
         "the same with httpx's transport": lambda: httpx.AsyncHTTPTransport(verify=client_context()),
     }
-    parsers = {"of that, reading and writing heads": _heads, "the same with h11": _with_h11}
+    parsers = {"of a request, reading and writing with h11": _with_h11}
     seen: dict[str, list[float]] = {what: [] for what in (*transports, *parsers)}
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(
@@ -70,16 +69,6 @@ def _serve(listener: socket.socket, context: ssl.SSLContext, connections: int) -
                 if arrived.endswith(b"\r\n\r\n" + _BODY):
                     arrived = b""
                     stream.sendall(_RESPONSE)
-
-
-def _heads() -> float:
-    began = time.thread_time()
-    for _ in range(_REQUESTS):
-        write_head("POST", b"/order", _FIELDS)
-        end = END.search(_RESPONSE)
-        assert end is not None
-        assert read_head(_RESPONSE[: end.start()], "POST").length == 700
-    return (time.thread_time() - began) / _REQUESTS * 1000
 
 
 def _with_h11() -> float:

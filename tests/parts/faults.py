@@ -19,7 +19,6 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.net.http1 import END
 from acme_manager.net.pool import KeptConnections, body_of, parse_url
 from acme_manager.util.concurrency import background
 from tests.parts import tls
@@ -269,7 +268,7 @@ async def converse(proxy: FaultProxy, answer: Answering, stream: trio.abc.Stream
 
 async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | None:
     """The next request of a client that says how long its body is; None at the end."""
-    while (end := END.search(arrived)) is None:
+    while (end := re.search(rb"\r?\n\r?\n", arrived)) is None:
         if not (more := await stream.receive_some()):
             return None
         arrived += more

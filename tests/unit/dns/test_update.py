@@ -1,38 +1,14 @@
-from __future__ import annotations
-
 import dns.message
-import dns.tsig
-import dns.update
 import pytest
 
-from acme_manager.dns.rfc2136 import ALGORITHMS, sign, write_update
-from acme_manager.util.clock import SystemClock
+from acme_manager.dns.rfc2136 import write_update
 
 NAME = "_acme-challenge.www.example.test"
 
 
-def theirs(ttl: int | None) -> dns.update.UpdateMessage:
-    message = dns.update.UpdateMessage("example.test.")
-    if ttl is None:
-        message.delete(f"{NAME}.", "TXT", "value")
-    else:
-        message.add(f"{NAME}.", ttl, "TXT", "value")
-    return message
-
-
-@pytest.mark.parametrize("ttl", [120, None])
-def test_an_update_is_what_dnspython_writes(ttl: int | None) -> None:
-    ours, other = write_update("example.test", NAME, "value", ttl), theirs(ttl)
-    other.id = int.from_bytes(ours[:2], "big")
-    assert dns.message.from_wire(ours) == other
-    assert str(dns.message.from_wire(ours)) == str(other)
-
-
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_dnspython_accepts_the_signature_and_so_that_of_its_response(algorithm: dns.name.Name) -> None:
-    key = dns.tsig.Key("Acme.", b"secret", algorithm)
-    wire, mac = sign(write_update("example.test", NAME, "value", 120), key, SystemClock().now())
-    read = dns.message.from_wire(wire, keyring=key)
-    assert (read.had_tsig, read.mac) == (True, mac)
-    with pytest.raises(dns.tsig.BadSignature):
-        dns.message.from_wire(wire, keyring=dns.tsig.Key("acme.", b"another", algorithm))
+@pytest.mark.parametrize(("ttl", "change"), [(120, "120 IN"), (None, "NONE")])
+def test_update_adds_or_removes_exactly_one_value(ttl, change):
+    wire = write_update("example.test", NAME, "one; value", ttl).to_wire()
+    update = dns.message.from_wire(wire)
+    assert [str(zone.name) for zone in update.zone] == ["example.test."]
+    assert [rrset.to_text().replace(" 0 ", " ") for rrset in update.update] == [f'{NAME}. {change} TXT "one; value"']

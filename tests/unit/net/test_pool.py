@@ -13,7 +13,7 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.net.pool import Connections, KeptConnections
+from acme_manager.net.pool import Connections, KeptConnections, body_of
 
 
 @attrs.define
@@ -26,13 +26,13 @@ class Answering:
 
 
 @asynccontextmanager
-async def answering() -> AsyncIterator[Answering]:
+async def answering(answer: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") -> AsyncIterator[Answering]:
     async def serve(stream: trio.SocketStream) -> None:
         server.connections += 1
         async with stream:
             while head := bytes(await stream.receive_some(65536)):
                 server.asked.append(head)
-                await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+                await stream.send_all(answer)
 
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
@@ -169,3 +169,63 @@ async def test_a_request_that_could_not_be_sent_says_why() -> None:
     async with saying(b"") as url, connections({}) as client:
         with pytest.raises(httpx.WriteError, match=r"Connection reset by peer|Broken pipe"):
             await client.post(url, content=bytes(16 * 1024 * 1024))
+
+
+OK = b"HTTP/1.1 200 OK\r\n"
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("answer", "message"),
+    [
+        (b"SSH-2.0-OpenSSH_9.2\r\n\r\n", "is not HTTP/1.1"),
+        (b"HTTP/2.0 200 OK\r\n\r\n", "is not HTTP/1.1"),
+        (OK + b"no colon\r\n\r\n", "is not HTTP/1.1"),
+        (OK + b"X-Token: hush\0\r\n\r\n", "is not HTTP/1.1"),
+        (OK + b"Location: /order\rX: 1\r\n\r\n", "is not HTTP/1.1"),
+        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\n", "invalid Content-Length"),
+        (OK + b"Content-Length: -1\r\n\r\n", "invalid Content-Length"),
+        (OK + b"Transfer-Encoding: gzip, chunked\r\n\r\n", "or Transfer-Encoding"),
+        pytest.param(OK + b"X: " + b"a" * 100 * 1024, "headers that are too long", id="long head"),
+        (CHUNKED + b"0x10\r\n", "invalid chunk"),
+    ],
+)
+async def test_malformed_response_is_rejected_without_quoting_it(answer, message):
+    async with saying(answer, len(answer)) as url, connections({}) as client:
+        with pytest.raises(httpx.RemoteProtocolError, match=message) as caught:
+            await client.get(url)
+    assert "hush" not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    ("method", "answer", "reusable"),
+    [
+        ("GET", OK + b"Content-Length: 2\r\n\r\nok", True),
+        ("GET", CHUNKED + b"2\r\nok\r\n0\r\n\r\n", True),
+        ("HEAD", OK + b"Content-Length: 2\r\n\r\n", True),
+        ("DELETE", b"HTTP/1.1 204 No Content\r\n\r\n", True),
+        ("GET", OK + b"Content-Length: 2\r\nConnection: close\r\n\r\nok", False),
+        ("GET", OK + b"Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", False),
+        ("GET", OK + b"Content-Length: 2\r\n\r\nok and more", False),
+        ("GET", b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok", False),
+    ],
+)
+async def test_connection_is_reused_only_after_an_unambiguous_response(method, answer, reusable):
+    async with answering(answer) as server, connections({}) as client:
+        for _ in range(2):
+            await client.request(method, server.url)
+        assert server.connections == (1 if reusable else 2)
+
+
+async def test_body_over_the_limit_is_dropped_without_waiting_for_more():
+    pool = KeptConnections(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), most=1, idle=5)
+    async with answering() as server, pool:
+        for limit, body in ((1, None), (2, b"ok")):
+            response = await pool.handle_async_request(httpx.Request("GET", server.url))
+            assert await body_of(response, limit) == body
+
+
+async def test_whitespace_around_a_header_value_is_removed():
+    async with answering() as server, connections({}) as client:
+        await client.get(server.url, headers={"X-Vault-Token": " token "})
+        assert b"\r\nX-Vault-Token: token\r\n" in server.asked[0]
