@@ -33,6 +33,9 @@ from hypercorn.typing import ASGIFramework, ConnectionState
 
 from acme_manager.api.capacity import Capacity
 from acme_manager.api.tls_handshake import HandshakeFailed, secured
+from acme_manager.net.h11_workaround import prevent_header_backtracking
+
+prevent_header_backtracking()
 
 _log = structlog.get_logger(__name__)
 

@@ -22,9 +22,12 @@ import httpx
 import trio
 
 from acme_manager.net.errors import reason
+from acme_manager.net.h11_workaround import prevent_header_backtracking
 from acme_manager.net.proxy_config import Proxy, proxy_for
 from acme_manager.net.proxy_transport import ThroughProxy
 from acme_manager.util.concurrency import take_turn
+
+prevent_header_backtracking()
 
 _NO_TIMEOUTS: Mapping[str, float] = {}
 _LONGEST_HEAD = 100 * 1024
