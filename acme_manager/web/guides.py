@@ -32,10 +32,10 @@ from acme_manager.domain.service_snippets import (
 
 _TOKEN_FILE = "/etc/acme-manager/token"  # noqa: S105 a path
 _NEEDS_AGENT = Markup(
-    'First <a href="manual/deployment/agent.html#by-hand">install the agent</a>, which also deploys every renewal. '
-    "If the host already runs the agent, only add the entry under <code>certificate:</code> to its configuration. "
-    "The agent's token must have access to this certificate. The files are written to the agent's "
-    "<code>certificate_dir</code>."
+    'First <a href="manual/deployment/agent.html#configure-the-agent-manually">install the agent</a>, which also '
+    "deploys every renewal. If the host already runs the agent, only add the entry under <code>certificate:</code> "
+    "to its configuration. The agent's token must have access to this certificate. The files are written to the "
+    "agent's <code>certificate_dir</code>."
 )
 _START_AGENT = ("systemctl enable acme-manager-client", "systemctl restart acme-manager-client")
 _CONFIG_FILE = "/etc/acme-manager/client-config.yml"

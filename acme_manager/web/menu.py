@@ -20,7 +20,7 @@ HELP_PAGES: Mapping[str, str] = {
     "issuers": "manual/certificates/certificate-authorities.html",
     "private-ca": "manual/certificates/private-ca.html",
     "dns": "manual/certificates/dns-01.html",
-    "ratelimits": "manual/certificates/certificate-authorities.html",
+    "ratelimits": "manual/certificates/certificate-authorities.html#ca-rate-limits",
     "cluster": "manual/installation/high-availability.html",
     "operations": "manual/certificates/bulk-operations.html",
     "notifications": "manual/operations/notifications.html",

@@ -4,7 +4,7 @@
 main() {
   prepare "$@"
   installed=$(installed_version)
-  [ -n "$installed" ] || fail "acme-manager-client is not installed as a package on this host. Upgrade it the way it was installed: $url/ui/manual/operations/upgrade.html#upgrading-agents"
+  [ -n "$installed" ] || fail "acme-manager-client is not installed as a package on this host. Upgrade it the way it was installed: $url/ui/manual/operations/upgrade.html#upgrade-agents"
   require_package
   if ! is_older "$installed" "$version"; then
     echo "The agent is up to date: this host has $installed, and the server offers $version."

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -21,7 +20,6 @@ from tests.parts.program import PATIENCE
 
 PROMPT = "$ "
 ANY_TEXT = "..."
-_HERE_DOCUMENT = re.compile(r"(?<!<)<<-? ?['\"]?(\w+)")
 
 
 class Step(NamedTuple):
@@ -32,7 +30,10 @@ class Step(NamedTuple):
 
 
 def steps(block: Block) -> list[Step]:
-    """Split a block into its commands and their expected output."""
+    """Split a block into its commands and their expected output.
+
+    Only a backslash continues a command: the website's highlighting and its copy button take any other line for output.
+    """
     if block.language != "console":
         return [Step(block.text, None)]
     assert block.text.startswith(PROMPT), f"{block.page}, '{block.heading}': a console block starts with '{PROMPT}'"
@@ -40,27 +41,13 @@ def steps(block: Block) -> list[Step]:
     lines = block.text.splitlines(keepends=True)
     while lines:
         command = lines.pop(0).removeprefix(PROMPT)
-        while lines and _is_incomplete(command):
+        while command.endswith("\\\n"):
             command += lines.pop(0)
         output = ""
         while lines and not lines[0].startswith(PROMPT):
             output += lines.pop(0)
         found.append(Step(command, output))
     return found
-
-
-def _is_incomplete(command: str) -> bool:
-    """Return True if a shell would read another line: after `\\`, `|` or `&&`, in quotes, or in a here-document."""
-    here_document = _HERE_DOCUMENT.search(command)
-    if here_document:
-        return here_document[1] not in command.splitlines()
-    if command.rstrip().endswith(("\\", "|", "&&")):
-        return True
-    try:
-        shlex.split(command, comments=True)
-    except ValueError:
-        return True
-    return False
 
 
 def output_matches(shown: str, actual: str) -> bool:

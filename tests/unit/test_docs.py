@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from acme_manager.cli.init_questions import CAS
 from scripts import command_reference, reference
 from scripts.manual import blocks, pages
 from scripts.reference import UNWRITTEN, updated
+from tests.parts.manual import steps
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -63,6 +65,14 @@ def test_every_command_of_the_manual_is_run_or_says_that_it_is_an_example() -> N
     commands = [block for page in pages() for block in blocks(page) if block.language in {"sh", "bash", "console"}]
     assert len(commands) > 20
     assert [block for block in commands if block.run not in {"dev", "tested", "example"}] == []
+
+
+def test_commands_in_console_blocks_continue_only_after_a_backslash() -> None:
+    """Otherwise, the website's copy button would leave out the rest of the command as output."""
+    consoles = [block for page in pages() for block in blocks(page) if block.language == "console"]
+    for command in (step.command for block in consoles for step in steps(block)):
+        assert not re.search(r"(\||&&|(?<!<)<< ?'?\w+'?)$", command), command
+        assert shlex.split(command, comments=True), command  # raises ValueError on an open quote
 
 
 def test_the_page_about_cas_has_each_that_init_knows_by_name() -> None:
