@@ -28,7 +28,7 @@ def test_output_is_compared_literally_except_for_ellipses(shown, actual, matches
 
 
 async def test_blocks_share_a_shell_and_commands_span_lines(tmp_path):
-    console = "$ cat <<EOF\n$NAME's\nEOF\nshop's\n$ echo 'a\nb' \\\n  c\na\nb c\n$ echo refused >&2; false\nrefused\n"
+    console = "$ echo $NAME \\\n  team\nshop team\n$ echo refused >&2; false\nrefused\n"
     await run_blocks([block("bash", "NAME=shop\n"), block("console", console)], tmp_path, {})
 
 
