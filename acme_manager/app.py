@@ -12,6 +12,7 @@ import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import cache, partial
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import httpx
@@ -19,6 +20,7 @@ import msgspec
 import structlog
 import trio
 
+from acme_manager.acme_server.clients import AcmeClientRegistry
 from acme_manager.acme_server.server import make_acme_server
 from acme_manager.api.app import ApiSettings
 from acme_manager.api.forward import Waits, open_forwarder
@@ -29,6 +31,9 @@ from acme_manager.api.tls_order import TlsOrder, look_after_tls
 from acme_manager.config.address import join_host_port, parse_address
 from acme_manager.config.load import Sources
 from acme_manager.config.model import VAULT_PKI, Config, Flags, IssuerConfig, VaultConfig
+from acme_manager.dns.credentials import Secrets
+from acme_manager.dns.registry import Registry, sources_of
+from acme_manager.dns.solver import DnsSolvers
 from acme_manager.domain.audit import SYSTEM
 from acme_manager.domain.http_challenge import STORED_BUILTIN
 from acme_manager.errors import wrong_flag
@@ -42,6 +47,8 @@ from acme_manager.ring.fence_store import StoredFence
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.settings import addresses_here, find_address, keyring
 from acme_manager.ring.transport import UdpTcpTransport
+from acme_manager.services.access.owners import Owners
+from acme_manager.services.audit.log import Audit
 from acme_manager.services.health.checks import look_after_clock, watch_external_storage
 from acme_manager.services.issuers.issuers import IssuerKeeper, Issuers
 from acme_manager.services.issuers.solvers import DnsMethods, HttpChallenges, Responders, TlsChallenges
@@ -50,10 +57,12 @@ from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.runtime.dependencies import NodeContext
 from acme_manager.services.runtime.settings import Follower
 from acme_manager.services.runtime.storage import run_embedded, share_room
-from acme_manager.services.wiring import Services, make_services
+from acme_manager.services.state.state import State
+from acme_manager.services.wiring import Services, make_base, make_services
 from acme_manager.storage import keys
 from acme_manager.storage.guarded import GuardedStorage
 from acme_manager.storage.login import KnownCredentials
+from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from acme_manager.util.concurrency import Bell, background
 from acme_manager.web.site import Site
@@ -65,8 +74,13 @@ _LOCAL = ["localhost", "127.0.0.1", "::1"]
 
 
 @asynccontextmanager
-async def open_node_ring(context: NodeContext, storage: VaultStorage) -> AsyncIterator[Ring]:
-    """Open this node's part of the ring. Raises ConfigInvalid if it can't listen on its address."""
+async def open_node_ring(
+    context: NodeContext, storage: VaultStorage, on_forget: Callable[[str], None]
+) -> AsyncIterator[Ring]:
+    """Open this node's part of the ring. Raises ConfigInvalid if it can't listen on its address.
+
+    `on_forget` is called with the address of each node that is removed from the cluster permanently.
+    """
     config = context.settings.config
     settings, prefix = ring_settings(config, context.flags), config.vault.certificate_prefix
     try:
@@ -90,6 +104,7 @@ async def open_node_ring(context: NodeContext, storage: VaultStorage) -> AsyncIt
             clock=context.clock,
             rng=random.Random(),  # noqa: S311 spreads load, not used for secrets
             registry=context.registry,
+            on_forget=on_forget,
         ) as ring:
             yield ring
 
@@ -116,15 +131,32 @@ def _storage_in_words(vault: VaultConfig, host: str) -> str:
     return place + (f" in the namespace {vault.namespace}" if vault.namespace else "")
 
 
+def make_dns_solvers(context: NodeContext, storage: VaultStorage, ring: Ring, state: State) -> DnsSolvers:
+    """Create the DNS solvers, which orders and preflight checks share."""
+    return DnsSolvers.of(
+        context.settings.config,
+        context.registry,
+        Registry(sources_of(context.plugins, context.descriptions)),
+        secrets=Secrets(storage),
+        leads=ring.leads,
+        twins=Owners(state, context.settings).twins,
+    )
+
+
 def make_issuers(
-    context: NodeContext, vault: VaultStorage, ring: Ring, own: Mapping[str, Solver], nursery: trio.Nursery
+    context: NodeContext,
+    vault: VaultStorage,
+    ring: Ring,
+    solvers: DnsSolvers,
+    own: Mapping[str, Solver],
+    nursery: trio.Nursery,
 ) -> IssuerKeeper:
     """Make what opens the configured CAs once it is started, and then follows changes to the configuration.
 
     `own` are the methods of `http_challenge` that our nodes answer themselves.
     """
 
-    storage = GuardedStorage(vault, ring.storage)
+    storage = GuardedStorage(PackingStorage(vault, ring.format), ring.storage)
     built_in = context.settings.config.embedded is not None
     ca_records = CaRecords(storage, context.settings.vault.certificate_prefix)
 
@@ -141,8 +173,7 @@ def make_issuers(
         accounts = AccountPlace(storage, key, ring.format)
         return open_issuer(config, whole.common, whole.environ, context.registry, context.clock, accounts)
 
-    context.solvers.leads = ring.leads
-    methods = DnsMethods(context.solvers, context.settings, context.clock)
+    methods = DnsMethods(solvers, context.settings, context.clock)
     responders = Responders(own=own, settings=context.settings, clock=context.clock)
     return IssuerKeeper(
         nursery,
@@ -198,6 +229,11 @@ async def serve(
             await run_node(context, stopping, tell)
 
 
+def _audit_snapshot(audit: Audit, file: Path) -> None:
+    """Record in the audit log that embedded storage has saved a snapshot."""
+    audit.note(actor=SYSTEM, action="storage.snapshot", object=str(file))
+
+
 async def run_node(context: NodeContext, stopping: trio.Event, started: Callable[[Running], None]) -> None:
     """Run a node until `stopping` is set, without signals."""
     settings, flags = context.settings, context.flags
@@ -208,19 +244,22 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
     async with (
         run_embedded(settings.config, flags, context.registry) as embedded,
         open_vault(settings.vault, context.registry, known=KnownCredentials(folder and folder / _REFUSED)) as storage,
-        open_node_ring(context, storage) as ring,
+        open_node_ring(context, storage, embedded.forget if embedded else lambda _host: None) as ring,
         background() as open_cas,
         open_forwarder(ring, tls, lambda: Waits(answer=settings.common.cert_timeout + 30)) as forwarder,
     ):
-        storage.format = ring.format
-        context.solvers.secrets.storage = storage
+        state = State(ring)
+        solvers = make_dns_solvers(context, storage, ring, state)
         http, tls_alpn = HttpChallenges(ring, ring.leads), TlsChallenges(ring, ring.leads)
-        keeper = make_issuers(context, storage, ring, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, open_cas)
-        node = make_services(
-            context, storage, ring, keeper.issuers, http, storage_health=storage.health, storage_denial=storage.denial
+        keeper = make_issuers(
+            context, storage, ring, solvers, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, open_cas
         )
-        services, base, duties = node.services, node.base, node.base.duties
-        acme, endpoint = make_acme_server(base, services)
+        base = make_base(context, PackingStorage(storage, ring.format), ring, state, keeper.issuers, solvers)
+        acme_clients = AcmeClientRegistry(base)
+        node = make_services(base, http, acme_clients, storage_health=storage.health, storage_denial=storage.denial)
+        services = node.services
+        duties = base.duties
+        acme, endpoint = make_acme_server(base, services, acme_clients)
 
         own = [tls_order.certificate(base.state, services.certificates), *([endpoint.certificate] if endpoint else [])]
         tls_settings = look_after_tls(base, tls, own, services.plain, storage.shown)
@@ -230,17 +269,14 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         duties.watch(_INTERVAL, "forwarding", forwarder.look)
         if embedded:
             # This node's storage hears of the others, and people of its snapshots.
-            ring.forgotten, embedded.share_room = embedded.forget, partial(share_room, ring)
-            embedded.snapshot_saved = lambda file: services.audit.note(
-                actor=SYSTEM, action="storage.snapshot", object=str(file)
-            )
-            duties.watch(_INTERVAL, "embedded storage", embedded.look)
+            look = partial(embedded.look, partial(share_room, ring), partial(_audit_snapshot, services.audit))
+            duties.watch(_INTERVAL, "embedded storage", look)
         elif not flags.dev:  # then nobody else keeps the storage
             watch_external_storage(base, storage.life_of_secret_id, storage.deletions.look, storage.look_at_rights)
 
         described, budgets = Follower(context.descriptions.go_by), Follower(services.budgets.go_by)
         ring_keys = Follower(lambda changed: ring.set_keyring(keyring(changed)))
-        parts = (context.solvers, described, budgets, keeper, ring_keys, tls, tls_settings, storage)  # this logs in
+        parts = (solvers, described, budgets, keeper, ring_keys, tls, tls_settings, storage)  # this logs in
         await follow_configuration(base, parts, storage, services.audit)
         lead(base, node.leader, ring.replica.reconciled)
 

@@ -22,11 +22,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding
 from hypercorn.typing import ASGIFramework
 
-from acme_manager.acme_server.accounts import PENDING, AcmeAccounts
+from acme_manager.acme_server.accounts import PENDING
+from acme_manager.acme_server.clients import AcmeClientRegistry
 from acme_manager.acme_server.jws import Nonces, decoded, public_der
 from acme_manager.acme_server.lineage import Extended, Lineage, Serials
 from acme_manager.acme_server.ordering import Fulfilment, Ordering
-from acme_manager.acme_server.orders import AcmeOrders
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.acme_server.records import AcmeAccount, AcmeOrder
 from acme_manager.api.server import Door
@@ -42,7 +42,6 @@ from acme_manager.errors import AcmeManagerError, InvalidRequest, StorageDenied,
 from acme_manager.net.tls_files import load_pem
 from acme_manager.observability.deduplication import Told
 from acme_manager.ports.clock import Clock
-from acme_manager.ports.cluster import RingPort
 from acme_manager.ports.storage import Storage
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.server_certificate import OwnCertificate
@@ -166,22 +165,18 @@ _UPKEEP_INTERVAL = 3600.0  # seconds
 class AcmeServer:
     """The parts of the ACME server, as its routes need them, on top of a node's services. Starts nothing."""
 
-    def __init__(self, services: Services, state: State, storage: Storage, ring: RingPort) -> None:
+    def __init__(self, services: Services, state: State, storage: Storage, clients: AcmeClientRegistry) -> None:
         prefix, self.clock = services.settings.vault.certificate_prefix, services.clock
         self.settings = services.settings
         self.master = MasterKey(storage, keys.ACME_SERVER_KEY.at(prefix), self.clock)
-        self.accounts = AcmeAccounts(storage, ring, state, self.clock, prefix)
-        self.orders = AcmeOrders(ring, state, self.clock)
+        self.accounts = clients.accounts
+        self.orders = clients.orders
         self.serials = Serials(state, services.certificates.get)
         self.lineage = Lineage(self.serials, self.accounts, services.fetches, self.clock)
         self.ordering = Ordering(services, self.orders, self.lineage)
         self.revocations = AcmeRevocations(services, self)
         self.fulfilment = Fulfilment(self.ordering)
         self.extended = Extended(services, state)
-        services.tokens.accounts = self.accounts.with_token
-        services.audit.owners.find_with("acme_account", self.accounts.owner_of)
-        if self.config.url:
-            services.client_orders.issuing.open_orders.lost_clients.append(self.orders.is_lost)
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -403,9 +398,9 @@ def _context(stored: StoredCertificate) -> ssl.SSLContext:
     return context
 
 
-def make_acme_server(base: Base, services: Services) -> tuple[AcmeServer, Endpoint | None]:
+def make_acme_server(base: Base, services: Services, clients: AcmeClientRegistry) -> tuple[AcmeServer, Endpoint | None]:
     """Make it on top of a node's services, with its listener unless it is off, and say what it does by itself."""
-    acme, duties = AcmeServer(services, base.state, base.storage, base.ring), base.duties
+    acme, duties = AcmeServer(services, base.state, base.storage, clients), base.duties
     duties.follow(acme.following)
     # In this order: of the last, there may be too many for one record.
     duties.kept += (PENDING, *RevokedSerials.KEPT)

@@ -142,7 +142,7 @@ class TlsWatch:
                 address=self.flags.listen_address,
                 remedy=REMEDY,
             )
-        self.plain.exposed, self.plain.is_self_made = exposed, self.tls.is_self_made
+        self.plain.exposed = exposed
         self.plain.serve_beside_tls(secure and self.tls.admits_plain)
         return self._alone()
 

@@ -25,6 +25,7 @@ from acme_manager.services.backup.encryption import (
     read_recipient,
 )
 from acme_manager.services.runtime.storage import open_storage
+from acme_manager.storage.packing import PackingStorage
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import read_text, replacement
 
@@ -73,8 +74,8 @@ async def restore(config: Config, flags: Flags, file: Path) -> None:
         async with open_storage(
             config, flags, CollectorRegistry(), connections=_CONNECTIONS, may_create=True
         ) as storage:
-            storage.format = lambda: end.format
-            restoring = Restoring(storage=storage, prefixes=prefixes_of(config.vault))
+            packing = PackingStorage(storage, lambda: end.format)
+            restoring = Restoring(storage=packing, prefixes=prefixes_of(config.vault))
             await restoring.begin(start, end, replacing=flags.backup_replace, empty=whole.empty)
             opened.seek(0)
             async with noted(config.vault, HostCommand("restore", "storage.restore", str(file), start.made)):

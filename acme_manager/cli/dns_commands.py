@@ -15,7 +15,7 @@ from acme_manager.build import how_to_add
 from acme_manager.config.document import Steps
 from acme_manager.config.model import Config, Flags
 from acme_manager.config.plugins import DNS
-from acme_manager.dns.credentials import uses_of
+from acme_manager.dns.credentials import Secrets, uses_of
 from acme_manager.dns.lookup import Lookup
 from acme_manager.dns.plugin import PluginProvider
 from acme_manager.dns.preflight import Say, try_record
@@ -117,10 +117,12 @@ async def check_provider(config: Config, flags: Flags, text: str, say: Say = pri
     """
     (provider, domain), metrics = parse_target(text), CollectorRegistry()
     sets = {name: attrs.evolve(one, owners=()) for name, one in config.dns_credentials.items()}
-    solvers = DnsSolvers.of(attrs.evolve(config, dns_credentials=sets), metrics, all_providers())
+    storage = None
     async with AsyncExitStack() as stack:
         if any(one.vault or one.env_from for one in sets.values()):
-            solvers.secrets.storage = await stack.enter_async_context(open_storage(config, flags, metrics))
+            storage = await stack.enter_async_context(open_storage(config, flags, metrics))
+        unrestricted = attrs.evolve(config, dns_credentials=sets)
+        solvers = DnsSolvers.of(unrestricted, metrics, all_providers(), secrets=Secrets(storage))
         await try_record(solvers, provider, domain, say)
 
 

@@ -98,12 +98,13 @@ async def send_test(config: Config, flags: Flags, name: str) -> None:
     from acme_manager.services.notifications.notifier import Notifier
     from acme_manager.services.runtime.settings import Settings
 
-    registry, secrets = CollectorRegistry(), Secrets()
+    registry = CollectorRegistry()
+    storage = None
     async with AsyncExitStack() as stack:
         stored = (value for one in config.common.notifications for value in (one.to, one.signing_secret))
         if any(str(value).startswith("vault:") for value in stored):
-            secrets.storage = await stack.enter_async_context(open_storage(config, flags, registry))
-        attempt = await Notifier(registry, Settings(config), secrets, SystemClock()).test(name, "This command")
+            storage = await stack.enter_async_context(open_storage(config, flags, registry))
+        attempt = await Notifier(registry, Settings(config), Secrets(storage), SystemClock()).test(name, "This command")
     if attempt.error:
         raise MessageFailed(f"the test notification for '{name}' was not sent: {attempt.error}")
     said = f"the test notification for '{name}' was accepted" + (f", but: {attempt.warning}" if attempt.warning else "")

@@ -91,7 +91,7 @@ class Ring(Cluster):
         self.address = settings.address.advertised(transport.address)
         self.transport, self.clock = transport, clock
         self._nursery = nursery
-        self.forgotten = on_forget
+        self._on_forget = on_forget
         self.ready = trio.Event()  # the others' state is here, there are no others, or waiting for it timed out
         self.heartbeats = 0
         self._api_url = settings.api_url
@@ -308,7 +308,7 @@ class Ring(Cluster):
         self.election.forget(name)
         self.swim.forget(name)
         if member is not None:
-            self.forgotten(member.address[0])
+            self._on_forget(member.address[0])
 
     @override
     def statistics(self) -> Mapping[str, Any]:

@@ -19,9 +19,15 @@ class GuardedStorage(Storage):
     `changing` returns what is entered around a change of the secret at a path.
     """
 
-    def __init__(self, storage: Storage, guard: StorageGuard) -> None:
-        self._storage, self._guard = storage, guard
-        self.changing: Callable[[str], AbstractAsyncContextManager[None]] = lambda _path: nullcontext()
+    def __init__(
+        self,
+        storage: Storage,
+        guard: StorageGuard,
+        changing: Callable[[str], AbstractAsyncContextManager[None]] = lambda _path: nullcontext(),
+    ) -> None:
+        self._storage = storage
+        self._guard = guard
+        self._changing = changing
 
     @override
     async def get(self, key: str, version: int | None = None) -> Versioned:
@@ -72,7 +78,7 @@ class GuardedStorage(Storage):
     async def _change(self, key: str, still: Callable[[], Awaitable[bool]]) -> AsyncIterator[None]:
         """Have the block change a secret, and report that; `still` reads whether storage has the change."""
         await self._guard.require()
-        async with self.changing(key):
+        async with self._changing(key):
             yield
         self._guard.wrote(key, still)
 

@@ -20,7 +20,6 @@ from prometheus_client import CollectorRegistry, Counter
 from typing_extensions import override
 
 from acme_manager.config.model import Config, VaultConfig
-from acme_manager.domain import formats
 from acme_manager.domain.runbook import runbook
 from acme_manager.domain.times import parse_http_date
 from acme_manager.errors import StaleVersion, StorageDenied, StorageUnavailable
@@ -93,7 +92,7 @@ class VaultStorage(Storage):
     Temporary failures are retried `retry_max` times, with pauses that double from `retry_wait_min` to `retry_wait_max`.
     Once all retries have failed, operations try only once, until one succeeds.
 
-    `format` returns the version of records to write (domain/formats.py); set it once the cluster is known.
+    Reads accept packed records. Writes pack a record only with `may_pack`, which `PackingStorage` sets.
     """
 
     def __init__(self, config: VaultConfig, transport: VaultTransport, login: Login, metrics: StorageMetrics) -> None:
@@ -110,7 +109,6 @@ class VaultStorage(Storage):
         self._wrong: str | None = None  # what it has learnt
         self._denial: StorageDenied | None = None
         self._written = -math.inf  # when the last write began that has succeeded: until then, we have seen everything
-        self.format: Callable[[], int] = lambda: formats.FIRST
 
     def logged_in(self) -> AbstractAsyncContextManager[object]:
         """Log in unless we are, and renew the token while the block runs. It remains valid after that."""
@@ -162,10 +160,10 @@ class VaultStorage(Storage):
         return await self.get(key)
 
     @override
-    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
+    async def put(self, key: str, value: Mapping[str, Any], *, expected: int, may_pack: bool = False) -> int:
         need = self._need("create, update", "data", key)
         document = dict(value)
-        if self.format() >= formats.COMPACT and has_many(value):
+        if may_pack and has_many(value):
             document = await trio.to_thread.run_sync(pack, value)
         with self._counted("put", key):
             doubtful = False

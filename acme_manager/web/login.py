@@ -22,6 +22,7 @@ from quart import Blueprint, Response, current_app
 
 from acme_manager.api.middleware import recorded_as
 from acme_manager.api.request import current_request, current_source, services
+from acme_manager.api.tls import Tls
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.session import Session
 from acme_manager.domain.throttle import Throttle
@@ -31,7 +32,7 @@ from acme_manager.errors import AcmeManagerError, FormOutdated, LoginDenied, Log
 from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.oidc.attempt import LoginAttempt, code_in, new_attempt
 from acme_manager.web.forms import Form, check_form_token, on_leader_if_any, read_fields, submitted
-from acme_manager.web.page import go_to, page, server_address, under_tls
+from acme_manager.web.page import TLS, go_to, page, server_address, under_tls
 from acme_manager.web.viewer import COOKIE, Viewer
 
 routes = Blueprint("ui_login", __name__, url_prefix="/ui")
@@ -203,6 +204,10 @@ async def ask_again(
     except AcmeManagerError as trouble:  # without storage, a node that has just started can't log anyone in
         form_token, error = "", error or trouble
     oidc = services().settings.config.ui.oidc
+    tls = cast("Tls | None", current_app.extensions.get(TLS))
+    self_made = False
+    if browser_sees_us and tls is not None:
+        self_made = tls.is_self_made(urlsplit(f"//{request.host}").hostname or "")
     response = await page(
         "login.html",
         next=target,
@@ -213,7 +218,7 @@ async def ask_again(
         oidc=(oidc.label or "OpenID Connect") if oidc else "",
         provider_logout=await provider_logout() if ended else None,
         readable=services().plain.exposed and not under_tls(request),
-        self_made=browser_sees_us and services().plain.is_self_made(urlsplit(f"//{request.host}").hostname or ""),
+        self_made=self_made,
     )
     if isinstance(error, RateLimited):
         response.headers["Retry-After"] = str(int(error.retry_after) + 1)

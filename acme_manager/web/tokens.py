@@ -190,7 +190,7 @@ async def revoke_page(viewer: Viewer, form: Form, error: BaseException | None) -
     if error is None and host_of(token):
         return go_to("host-remove", id=token.id)
     known, hosts = mark(token), services().host_access.hosts_using(token)
-    accounts = services().tokens.accounts(token.id)
+    accounts = services().acme_clients.accounts_of_token(token.id)
     orphans = [
         title_of(one) for one in services().certificates.list(Access(token.username)) if one.acme_account in accounts
     ]

@@ -10,7 +10,7 @@ import gc
 import logging
 import ssl
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -86,9 +86,12 @@ _OWNERS = (
 class Store(MemoryStorage):
     """What nodes need besides; and a list that is made in small steps, as it comes from a real server."""
 
-    format: object = None
     deletions = DeletionNotices(Counter("deletions", "Never any", registry=None))
     shown = bytes  # without TLS
+
+    async def put(self, key: str, value: Mapping[str, Any], *, expected: int, **_: object) -> int:
+        """Accept the options of Vault's adapter; records are never packed."""
+        return await super().put(key, value, expected=expected)
 
     async def health(self) -> None:
         """It always works."""
@@ -221,7 +224,7 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
         yield store
 
     def make_issuers(
-        _context: NodeContext, _storage: object, _ring: object, own: dict[str, Solver], _: object
+        _context: NodeContext, _vault: object, _ring: object, _solvers: object, own: dict[str, Solver], _: object
     ) -> _Keeper:
         ca, challenges = MemoryCa(), own["kvring"]
         ca.now = SystemClock().now

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import uuid
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -77,7 +77,6 @@ class Tokens:
         self._owners, self._settings, self._prefix = owners, base.context.settings, base.token_prefix
         dated = partial(self.keep, formats.RENEWED_TOKENS)
         self._writer = TokenWriter(base.storage, base.state, self._prefix, dated)
-        self.accounts: Callable[[str], Collection[str]] = lambda _id: ()  # of ACME clients, which end with their token
         # Storage has no conditional deletion, so operations on the same token take turns.
         self._turns = KeyedLocks()
 

@@ -23,7 +23,7 @@ _KEYS_INTERVAL = 30.0  # seconds; a run reads one record
 _HOSTS_INTERVAL = 3600.0  # seconds; mostly there is nothing to do
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class AccessServices:
     """Who may do what."""
 
@@ -45,7 +45,6 @@ def make_access(base: Base, audit: Audit) -> AccessServices:
     context, storage, ring, state, duties = base.context, base.storage, base.ring, base.state, base.duties
     settings, clock = context.settings, context.clock
     owners = Owners(state, settings)
-    context.solvers.twins = owners.twins
     teams, tokens = Teams(base, owners), Tokens(base, owners)
     approvals = Approvals(base, teams)
     sessions = Sessions(base, tokens)

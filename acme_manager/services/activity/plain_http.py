@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -49,8 +49,6 @@ class PlainHttp:
         self._clock, self._fact = clock, Fact(ring, "plain")
         self._seen: dict[tuple[str, str, str], int] = {}
         self._told: Sequence[tuple[str, str, str]] = ()
-        self.is_self_made: Callable[[str], bool] = lambda _host: False
-        """Returns whether browsers don't know the certificate that they get at a host."""
         Gauge(
             "acme_manager_api_unencrypted",
             "1 if this node's API has no TLS and is reachable from other hosts, so API tokens cross the network "

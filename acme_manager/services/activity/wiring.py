@@ -20,7 +20,7 @@ from acme_manager.services.runtime.dependencies import Base
 _HOSTS_INTERVAL = 60.0  # seconds
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class ActivityServices:
     """What has happened lately, and who wants to hear of it."""
 

@@ -21,6 +21,7 @@ from acme_manager.domain.names import zone_of
 from acme_manager.domain.times import from_milliseconds
 from acme_manager.domain.titles import address, of_certificate
 from acme_manager.domain.token import Token, beginning_of, end_of, ends_soon
+from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.services.access.approval_alerts import approval_alerts
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.tokens import Tokens
@@ -80,6 +81,7 @@ class Alerts:
     base: Base
     around: Surroundings
     tokens: Tokens
+    acme_clients: AcmeClients
     budgets: Budgets
     catalogue: Catalogue
     hosts: Hosts
@@ -128,7 +130,7 @@ class Alerts:
             key, end = f"token {token.id}", end_of(token.expires)
             if not ends_soon(beginning_of(token, end), end, seen.overview.at):
                 continue
-            used, clients = self.fetches.last_use(token.id), self.tokens.accounts(token.id)
+            used, clients = self.fetches.last_use(token.id), self.acme_clients.accounts_of_token(token.id)
             others = (one for one in tokens if one.username == token.username and end_of(one.expires) > end)
             if clients or not any(_stands_in(one, token, used) for one in others):
                 title = f"A token of {token.username} expires on {end:%-d %b %Y}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.alerts.alerts import Alerts
@@ -21,7 +22,7 @@ from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.dependencies import Base
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class ProblemServices:
     """What is wrong, for pages and for messages."""
 
@@ -40,6 +41,7 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
     plans: Plans,
     shared_names: SharedNames,
     tlsa: TlsaMonitor,
+    acme_clients: AcmeClients,
 ) -> ProblemServices:
     """Make what finds problems, from all that can have one."""
     context = base.context
@@ -79,6 +81,7 @@ def make_problems(  # noqa: PLR0913, PLR0917 one parameter for each source of al
         forecasts=forecasts,
         shared_names=shared_names,
         tlsa=tlsa,
+        acme_clients=acme_clients,
         sightings=activity.sightings,
         approvals=access.approvals,
         fetches=activity.fetches,

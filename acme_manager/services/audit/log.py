@@ -68,7 +68,7 @@ class ObjectOwners:
     It remembers what has just been removed: the entry about that comes later.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, owner_of_account: Callable[[str], str]) -> None:
         self._state = state
         self._tokens: dict[str, str] = {}  # the owners of tokens, by ID
         self._removed = ExpiringCache[str](math.inf, _REMEMBERED)  # the owners of certificates and tokens
@@ -76,6 +76,7 @@ class ObjectOwners:
             "certificate": self._of_certificate,
             "key": self._of_certificate,
             "acme_order": self._of_certificate,
+            "acme_account": owner_of_account,
             "token": self._of_token,
             "operation": self._of_operation,
             "host": _before_slash,
@@ -84,10 +85,6 @@ class ObjectOwners:
         }
         state.certificates.tell_always(self._certificate_changed)
         state.tokens.tell_always(self._token_changed)
-
-    def find_with(self, kind: str, finder: Callable[[str], str]) -> None:
-        """Have `finder` return the owners of the objects of actions that begin with `kind` and a dot."""
-        self._finders[kind] = finder
 
     def owner_of(self, action: str, object: str) -> str:
         """Return the owner of an entry's object; empty if it has none."""
@@ -148,10 +145,10 @@ class AuditMetrics:
 class Audit:
     """Written by the leader, read by all nodes. Enter `following` before use; the leader must also run `__call__`."""
 
-    def __init__(self, base: Base, metrics: AuditMetrics) -> None:
+    def __init__(self, base: Base, metrics: AuditMetrics, owners: ObjectOwners) -> None:
         """Keep beside the certificates what storage can't accept yet."""
         kept_at, node = base.context.settings.common.rootpath_certificate, base.ring.name
-        self._ring, self._clock, self._metrics, self.owners = base.ring, base.clock, metrics, ObjectOwners(base.state)
+        self._ring, self._clock, self._metrics, self.owners = base.ring, base.clock, metrics, owners
         self._segments, self._inbox = AuditSegments(base.storage, base.prefix), AuditInbox(base.storage, base.prefix)
         self._journal = AuditJournal(kept_at, node)
         self.outbox = AuditOutbox(self._inbox, outbox_journal(kept_at, node), metrics.failures)

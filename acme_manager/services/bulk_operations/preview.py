@@ -114,7 +114,7 @@ class Previewing:
             drawn.setdefault(issuer, Counter()).update(self._drawn(issuer, certificate))
         silent, asked = await self._silent(operation) if operation.selector.ari else ((), 1)
         unable = [_unable(one) async for one in base.state.certificates.each() if self._is_unable(operation, one)]
-        lookup = base.context.solvers.lookup
+        lookup = base.solvers.lookup
         against = await against_moving(base.issuers, lookup, operation.to, moved) if moved else ()
         at_cas = {name: self._at_ca(operation, name, number, drawn[name]) for name, number in issuers.items()}
         seconds = max((one.seconds for one in at_cas.values()), default=0.0)

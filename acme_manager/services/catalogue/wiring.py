@@ -12,7 +12,7 @@ from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.dependencies import Base
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class CatalogueServices:
     """Everything that exists, to look through."""
 

@@ -27,7 +27,7 @@ _INTERVAL = 60.0  # seconds; a run with nothing to do reads one record or folder
 _SOON = 10.0  # seconds; a run with nothing to do costs nothing
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class CertificateServices:
     """Single certificates."""
 
@@ -56,7 +56,7 @@ def make_certificates(
     base: Base, issuing: Issuing, limits: LimitServices, access: AccessServices, audit: Audit
 ) -> CertificateServices:
     """Make the actions on certificates, on top of the path of an order."""
-    context, leading = base.context, base.duties.leading
+    leading = base.duties.leading
     orders = issuing.open_orders
     authorization = Authorization(base=base, approvals=access.approvals, open_order_keys=orders.records.keys)
     certificates = Certificates(issuing, limits.rate_limits, authorization)
@@ -64,7 +64,7 @@ def make_certificates(
     shared_names = SharedNames(base=base, audit=audit, renamed=issuing.store.renamed)
     leading.every(_SOON, "shared names", shared_names.run_once)
     leading.every(_INTERVAL, "pasted keys", pasted_keys.run_once, pasted_keys.bell)
-    leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, context.solvers.records.left_more)
+    leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, base.solvers.records.left_more)
     schedule_identity_scan(base, orders.revocations)
     removal = Removal(base=base, certificates=certificates, issuing=issuing)
     leading.every(_INTERVAL, "deletions", removal.finish_deletions)
@@ -78,7 +78,7 @@ def make_certificates(
         removal=removal,
         client_orders=ClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
         request_choices=RequestChoices(
-            base=base, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=context.solvers
+            base=base, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=base.solvers
         ),
         pasted_keys=pasted_keys,
         queued_requests=queued_requests,

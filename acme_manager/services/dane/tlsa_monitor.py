@@ -195,7 +195,7 @@ class TlsaMonitor:
         """Return the TLSA records that a DANE client's resolver finds, or None if the lookup fails."""
         try:
             with trio.fail_after(_LOOKUP_TIMEOUT_SECONDS):
-                answers = await self.base.context.solvers.lookup.resolved_records(name, dns.rdatatype.TLSA)
+                answers = await self.base.solvers.lookup.resolved_records(name, dns.rdatatype.TLSA)
         except (DnsFailed, trio.TooSlowError) as error:
             _log.debug("TLSA lookup failed", name=name, error=str(error) or "timeout")
             return None

@@ -80,7 +80,7 @@ class ProviderWatch:
 
     async def _trouble(self, use: Use) -> str | None:
         try:
-            provider = self.base.context.solvers.check(use)
+            provider = self.base.solvers.check(use)
         except ConfigInvalid as error:
             return str(error) if use.complete else None
         except Rejected as error:
@@ -104,6 +104,5 @@ def watch_external_storage(
 
 def look_after_clock(base: Base, storage: StorageClock, jumped: Callable[[], None]) -> None:
     """Compare this node's clock with that of storage and others, and call `jumped` when it was set."""
-    watch = ClockWatch(base.context.clock, storage, base.ring)
-    watch.jumped.append(jumped)
+    watch = ClockWatch(base.context.clock, storage, base.ring, jumped)
     base.duties.watch(_SHORT_INTERVAL, "clock", watch.look)

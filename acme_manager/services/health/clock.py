@@ -40,16 +40,16 @@ class ClockWatch:
     """Compares this node's clock with the monotonic one, which nobody can set, with storage's, and with other nodes'.
 
     A wrong clock is not corrected here. What it has done by then is undone where dates are read (domain/clock_skew.py),
-    and nothing is destroyed on its word alone (`Clock.passed`). `jumped` has what to call when the clock was set, or
+    and nothing is destroyed on its word alone (`Clock.passed`). `jumped` is called when the clock was set, or
     the machine has slept.
     """
 
-    def __init__(self, clock: SystemClock, storage: StorageClock, ring: RingPort) -> None:
+    def __init__(self, clock: SystemClock, storage: StorageClock, ring: RingPort, jumped: Callable[[], None]) -> None:
         self._clock, self._storage, self._shown = clock, storage, Fact(ring, CLOCK)
         self._steps = ClockSteps()
         self._looked = self._told = float("-inf")
         self._nodes: dict[str, _Told] = {}
-        self.jumped: list[Callable[[], None]] = []
+        self._jumped = jumped
 
     async def look(self) -> Findings:
         """Return the part `clock` of `/ready`, which is there only if somebody has to do something."""
@@ -79,8 +79,7 @@ class ClockWatch:
             ),
         )
         self._nodes.clear()
-        for call in self.jumped:
-            call()
+        self._jumped()
 
     def _others(self, now: float, since: float) -> Iterator[tuple[str, datetime]]:
         """Yield the names of other clocks, and what they show now."""

@@ -34,7 +34,7 @@ _UNWELL = timedelta(minutes=1)  # until a CA that was unavailable is asked again
 _BACKUP_INTERVAL = 300.0  # a run reads one record
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class HealthServices:
     """What works, and what does not."""
 

@@ -20,6 +20,7 @@ _PAUSES = Pauses(0.5, 10.0)
 
 
 async def retry_forever(step: Callable[[], Awaitable[T]]) -> T:
+    """Run a step until it succeeds. Log each AcmeManagerError, and retry with backoff."""
     pauses = iter(_PAUSES)
     while True:
         try:

@@ -16,7 +16,6 @@ from acme_manager.services.leader.preload import StatePreload
 from acme_manager.services.leader.reconciler import Reconciler
 from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.dirty_log import ChangeNotes
 from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, Picture
 
 _KEPT_INTERVAL = 30.0  # seconds; a run without a change writes nothing
@@ -42,8 +41,7 @@ def make_leader_parts(
     """Make what keeps storage and the shared map equal."""
     context, ring, duties = base.context, base.ring, base.duties
     rollbacks = StorageRollbacks(ring, context.clock)
-    picture = Picture(base=base, notes=ChangeNotes(base.storage, base.prefix))
-    base.storage.changing = picture.notes.changing
+    picture = Picture(base=base, notes=base.dirty_log)
     reconciler = Reconciler(
         base=base,
         lifecycle=lifecycle,

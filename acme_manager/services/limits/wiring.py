@@ -10,7 +10,7 @@ from acme_manager.services.limits.rate_limits import PREFIX, RateLimits
 from acme_manager.services.runtime.dependencies import Base
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class LimitServices:
     """How much may be ordered."""
 

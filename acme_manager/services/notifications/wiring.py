@@ -20,9 +20,7 @@ def make_notifications(base: Base, alerts: Alerts, plans: Plans, audit: Audit) -
     """Make what sends messages to people, as the configuration wants it, and notes problems in the audit log."""
     context = base.context
     settings = context.settings
-    notifier = Notifier(
-        context.registry, settings, context.solvers.secrets, context.clock, teams=base.state.teams.items
-    )
+    notifier = Notifier(context.registry, settings, base.solvers.secrets, context.clock, teams=base.state.teams.items)
 
     def log(message: Message) -> None:
         owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST)} or {""}

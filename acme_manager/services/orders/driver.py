@@ -131,7 +131,7 @@ class Order:
         """Return whether it is for an ACME client that is gone."""
         placed = self.record.certificate
         latest = self.open_orders.clients_want.get(placed.id.key, placed).acme_order
-        return bool(placed.acme_account) and any(is_lost(latest) for is_lost in self.open_orders.lost_clients)
+        return bool(placed.acme_account) and self.open_orders.acme_clients.is_client_lost(latest)
 
     async def take_latest_csr(self) -> None:
         """Ask for the latest key of an ACME client. One that has given up comes back with another."""

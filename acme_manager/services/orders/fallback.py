@@ -48,7 +48,7 @@ class Fallback:
 
     @property
     def _lookup(self) -> Lookup:
-        return self.base.context.solvers.lookup
+        return self.base.solvers.lookup
 
     async def after(self, error: AcmeManagerError, wanted: Certificate, tried: set[str]) -> Certificate | None:
         """Return the certificate to request from the next issuer, None if there is none.

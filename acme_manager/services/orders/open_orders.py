@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -17,6 +17,7 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import Reason
 from acme_manager.domain.times import rfc3339
 from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, Rejected, StaleVersion
+from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.services.certificates.revocation import Revocations
@@ -40,10 +41,10 @@ class OpenOrders:
     order_records: OrderRecords
     revocations: Revocations
     left_records: LeftRecords
+    acme_clients: AcmeClients
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
     to_revoke: set[str] = attrs.field(factory=set)  # those already stored; only the old one has yet to be revoked
     clients_want: dict[str, Certificate] = attrs.field(factory=dict)  # what ACME clients have asked for last, the same
-    lost_clients: list[Callable[[str], bool]] = attrs.field(factory=list)  # whether the client of an order's ID is gone
 
     @property
     def waiting_to_revoke(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
 from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.certificates.revocation import Revocations
@@ -21,8 +22,10 @@ def make_issuing(
     limits: LimitServices,
     progress: IssuanceProgress,
     attempts: Attempts,
+    *,
     before_new: BeforeNew,
     reports: Reports,
+    acme_clients: AcmeClients,
 ) -> Issuing:
     """Make the path of an order."""
     context, storage, prefix = base.context, base.storage, base.prefix
@@ -35,7 +38,8 @@ def make_issuing(
             store=store,
             order_records=OrderRecords(storage, prefix, base.ring.format),
             revocations=revocations,
-            left_records=LeftRecords(solvers=context.solvers, storage=storage, clock=base.clock, prefix=prefix),
+            acme_clients=acme_clients,
+            left_records=LeftRecords(solvers=base.solvers, storage=storage, clock=base.clock, prefix=prefix),
         ),
         spool=Spool(context.settings.common.rootpath_certificate),
         budgets=limits.budgets,

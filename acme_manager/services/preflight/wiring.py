@@ -14,7 +14,7 @@ _AHEAD_INTERVAL = 6 * 3600.0  # seconds; a run looks up the names of some certif
 
 def make_preflight(base: Base, attempts: Attempts, limits: LimitServices, authorization: Authorization) -> Preflight:
     """Make the preflight checks of requests, and those of challenges that a CA will ask for again."""
-    dns, revoked = base.context.solvers, RevokedSerials(base.ring, base.clock)
+    dns, revoked = base.solvers, RevokedSerials(base.ring, base.clock)
     ahead = ChallengesAhead(base=base, attempts=attempts, dns=dns)
     base.duties.leading.every(_AHEAD_INTERVAL, "challenges ahead", ahead.run_once)
     return Preflight(base=base, dns=dns, limits=limits, revoked=revoked, authorization=authorization)

@@ -18,7 +18,7 @@ from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import Bell
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+@attrs.frozen(kw_only=True, eq=False, repr=False)
 class RenewalServices:
     """When certificates are renewed, and what does that."""
 

@@ -12,7 +12,6 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Config, Flags
 from acme_manager.dns.plugin import Descriptions
-from acme_manager.dns.registry import Registry, sources_of
 from acme_manager.dns.solver import DnsSolvers
 from acme_manager.observability.metrics import new_registry
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
@@ -22,6 +21,7 @@ from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.runtime.background_tasks import Duties
 from acme_manager.services.runtime.jobs import Jobs
 from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.state.dirty_log import ChangeNotes
 from acme_manager.services.state.state import State
 from acme_manager.storage.guarded import GuardedStorage
 from acme_manager.storage.keys import Kind
@@ -43,7 +43,6 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     clock: SystemClock
     plugins: PluginRunner
     descriptions: Descriptions
-    solvers: DnsSolvers  # everything about DNS, shared by orders and preflight checks
     findings: IssuerFindings
     hangup: Bell  # rung to check the configuration now
     issuers_changed: Bell  # rung to check the issuers now
@@ -64,7 +63,6 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
             clock=clock,
             plugins=plugins,
             descriptions=descriptions,
-            solvers=DnsSolvers.of(config, registry, Registry(sources_of(plugins, descriptions))),
             findings=IssuerFindings(clock, registry),
             hangup=hangup,
             issuers_changed=Bell(),
@@ -77,8 +75,10 @@ class Base:
 
     context: NodeContext
     storage: GuardedStorage
+    dirty_log: ChangeNotes  # `storage` records each change of a certificate here first
     ring: RingPort
     issuers: Issuers
+    solvers: DnsSolvers  # everything about DNS, shared by orders and preflight checks
     state: State
     jobs: Jobs
     duties: Duties

@@ -45,11 +45,6 @@ class Supervisor:
     _metrics: EmbeddedMetrics
     usable: trio.Event = attrs.field(factory=trio.Event, init=False)
     """Set once storage has been usable for the first time."""
-    share_room: Callable[[str], Collection[str]] = attrs.field(default=lambda _host: (), init=False)
-    """Tells other nodes which host has room on its disk, this one or none, and returns which of theirs have."""
-
-    snapshot_saved: Callable[[Path], None] = attrs.field(default=lambda _file: None, init=False)
-    """Told the file of each regular snapshot."""
 
     @property
     def _path(self) -> str:
@@ -71,10 +66,18 @@ class Supervisor:
                     )
                 await trio.sleep(_MOMENT)
 
-    async def look(self) -> Mapping[str, str | None]:
-        """Return what `/ready` shows beside storage itself: parts, and what is wrong with each."""
+    async def look(
+        self,
+        share_room: Callable[[str], Collection[str]] = lambda _host: (),
+        snapshot_saved: Callable[[Path], None] = lambda _file: None,
+    ) -> Mapping[str, str | None]:
+        """Return what `/ready` shows beside storage itself: parts, and what is wrong with each.
+
+        `share_room` tells the other nodes that this host has free disk space ("" if it has none), and returns their
+        hosts that have free space. `snapshot_saved` is called with the file of each new scheduled snapshot.
+        """
         while self._node.saved:
-            self.snapshot_saved(self._node.saved.pop(0))
+            snapshot_saved(self._node.saved.pop(0))
         free, few = self._node.folder.room()
         copies = {}  # only if somebody has to do something
         if (noted := self._node.folder.open_copies).exists():
@@ -86,7 +89,7 @@ class Supervisor:
             )
         self._metrics.free.labels(self._path).set(free)
         self._node.roomy.clear()
-        self._node.roomy.update(self.share_room(self._node.place.host if self._node.place and not few else ""))
+        self._node.roomy.update(share_room(self._node.place.host if self._node.place and not few else ""))
         return {
             **self._node.findings,
             "storage disk": (

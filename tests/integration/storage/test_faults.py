@@ -15,6 +15,7 @@ from acme_manager.config.model import VaultConfig
 from acme_manager.domain import formats
 from acme_manager.errors import RecordTooLarge, StaleVersion, StorageUnavailable
 from acme_manager.ports.storage import Versioned
+from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from tests.integration.site import eventually
 from tests.integration.storage.wire import relay_to
@@ -70,8 +71,8 @@ async def test_a_record_with_too_many_strings_is_refused_for_good_until_all_node
         assert registry.get_sample_value("acme_manager_vault_records_too_large_total") == 1
         for others in ("request_retries", "put_secret_failed"):
             assert registry.get_sample_value(f"acme_manager_vault_{others}_total") == 0
-        storage.format = lambda: formats.NEWEST
-        assert await storage.put(KEY, record, expected=0) == 1
+        packing = PackingStorage(storage, lambda: formats.NEWEST)
+        assert await packing.put(KEY, record, expected=0) == 1
         assert await storage.get(KEY) == Versioned(record, 1)
 
 

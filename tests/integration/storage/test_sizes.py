@@ -23,6 +23,7 @@ from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.ring.node import open_ring
 from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.services.orders.records import OrderRecord, OrderRecords
+from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault, strings_in
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
@@ -43,8 +44,8 @@ async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Worl
             with trio.fail_after(30):
                 while not (ring.leads() and ring.format() > 1):  # noqa: ASYNC110
                     await trio.sleep(0.05)
-            storage.format = ring.format
-            async with open_world(storage, cluster=ring, clock=clock) as world:  # type: ignore[arg-type]
+            packing = PackingStorage(storage, ring.format)
+            async with open_world(packing, cluster=ring, clock=clock) as world:  # type: ignore[arg-type]
                 yield world
 
 

@@ -132,7 +132,7 @@ async def open_house(*, serve: bool = True, wait: float = 20.0, **world: Any) ->
         issuers = services.settings.issuers
         known = {name: ConfiguredIssuer(one, services.issuers.get(name)) for name, one in issuers.items()}
         services.issuers.replace({**known, "test": ConfiguredIssuer(dns, opened.ca)})
-        acme = AcmeServer(services, opened.state, opened.storage, opened.cluster)
+        acme = AcmeServer(services, opened.state, opened.storage, opened.acme_clients)
         async with open_forwarder(services.cluster, Tls(Flags())) as forwarder, trio.open_nursery() as nursery:
             app = build_site(services, ApiSettings(), forwarder, acme)
             with acme.following():

@@ -33,8 +33,8 @@ def watch(dns_challenge: str = "", *plugins: Plugin, lego: bool = True, **creden
     runner = plugin_runner()
     sources = sources_of(runner) if lego else [BuiltIn(), LegoSource(runner, installed=False)]
     solvers = DnsSolvers(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), Registry(sources).at(settings.config))
-    context = SimpleNamespace(settings=settings, solvers=solvers, plugins=runner)
-    return ProviderWatch(cast("Base", SimpleNamespace(context=context, state=State(SingleNode()))))
+    context = SimpleNamespace(settings=settings, plugins=runner)
+    return ProviderWatch(cast("Base", SimpleNamespace(context=context, solvers=solvers, state=State(SingleNode()))))
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from typing import Any, cast
 import attrs
 from prometheus_client import CollectorRegistry
 
+from acme_manager.acme_server.clients import AcmeClientRegistry
 from acme_manager.config.load import Sources
 from acme_manager.config.model import Common, Config, DnsConfig, Flags, IssuerConfig, VaultConfig
 from acme_manager.dns.metrics import DnsMetrics
@@ -25,10 +26,11 @@ from acme_manager.domain.token import Scope, Token, hash_secret
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
+from acme_manager.services.access.owners import Owners
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.activity.counters import Counters
-from acme_manager.services.audit.log import Audit, AuditMetrics
+from acme_manager.services.audit.log import Audit, AuditMetrics, ObjectOwners
 from acme_manager.services.bulk_operations.actions import Operations
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.deletion import Removal
@@ -45,7 +47,7 @@ from acme_manager.services.runtime.dependencies import Base, NodeContext
 from acme_manager.services.runtime.jobs import Jobs
 from acme_manager.services.runtime.settings import Settings
 from acme_manager.services.state.state import State
-from acme_manager.services.wiring import Services, make_services
+from acme_manager.services.wiring import Services, make_base, make_services
 from acme_manager.util.concurrency import Bell, background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
@@ -97,9 +99,9 @@ class MovableClock:
         return self.at
 
 
-def nowhere() -> DnsSolvers:
+def nowhere(**options: Any) -> DnsSolvers:
     """The DNS of a host that reaches no resolver."""
-    return DnsSolvers(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()))
+    return DnsSolvers(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()), **options)
 
 
 async def unasked(name: str, addresses: Sequence[str]) -> tuple[bool | None, str]:
@@ -143,12 +145,13 @@ def audit_on(
     cluster, clock = cluster or SingleNode(), clock or FixedClock()
     settings = settings_with(Common(rootpath_certificate=folder))
     base = base_of(storage or MemoryStorage(clock), cluster, clock, settings)
-    return Audit(base, AuditMetrics(registry or CollectorRegistry()))
+    return Audit(base, AuditMetrics(registry or CollectorRegistry()), ObjectOwners(base.state, lambda _account: ""))
 
 
 @attrs.frozen(kw_only=True)
 class World:
     base: Base
+    acme_clients: AcmeClientRegistry
     cluster: SingleNode
     services: Services
     budgets: Budgets
@@ -205,7 +208,8 @@ async def open_world(
         dns_solver=lambda _name, _owner: challenges,
     )
     runner = PluginRunner(PluginMetrics(registry), clock)
-    solvers = nowhere()
+    state = State(cluster)
+    solvers = nowhere(twins=Owners(state, settings).twins)
     if lookup or fallback:
         solvers.lookup = lookup or MemoryLookup({})
     context = NodeContext(
@@ -216,13 +220,13 @@ async def open_world(
         clock=clock,
         plugins=runner,
         descriptions=Descriptions(runner),
-        solvers=solvers,
         findings=IssuerFindings(clock, registry),
         hangup=Bell(),
         issuers_changed=Bell(),
     )
-    made = make_services(context, storage, cluster, issuers, challenges, storage_health=well)
-    state = made.base.state
+    base = make_base(context, storage, cluster, state, issuers, solvers)
+    acme_clients = AcmeClientRegistry(base)
+    made = make_services(base, challenges, acme_clients, storage_health=well)
     services = attrs.evolve(made.services, preflight=attrs.evolve(made.services.preflight, leads_here=unasked))
     with (
         state.following(),
@@ -233,7 +237,8 @@ async def open_world(
         services.operations.surveys.following(),
     ):
         world = World(
-            base=made.base,
+            base=base,
+            acme_clients=acme_clients,
             cluster=cluster,
             services=services,
             budgets=services.budgets,
@@ -251,7 +256,7 @@ async def open_world(
             counters=services.counters,
             rate_limits=services.rate_limits,
             registry=registry,
-            jobs=made.base.jobs,
+            jobs=base.jobs,
             reconciler=made.leader.reconciler,
             findings=context.findings,
         )

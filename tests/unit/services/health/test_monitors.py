@@ -201,10 +201,14 @@ class Site:
     clock: Watched = attrs.field(factory=Watched)
     cluster: Three = attrs.field(factory=Three)
     storage_ahead: timedelta | None = None
+    jumps: list[float] = attrs.field(factory=list)
     watch: ClockWatch = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.watch = ClockWatch(self.clock, self._storage, self.cluster)  # type: ignore[arg-type]
+        self.watch = ClockWatch(self.clock, self._storage, self.cluster, self._record_jump)  # type: ignore[arg-type]
+
+    def _record_jump(self) -> None:
+        self.jumps.append(trio.current_time())
 
     def _storage(self, within: float) -> datetime | None:
         return None if self.storage_ahead is None or not within else self.clock.passed() + self.storage_ahead
@@ -276,16 +280,15 @@ async def test_a_node_that_says_nothing_any_more_counts_no_longer(autojump_clock
 async def test_the_others_hear_every_minute_and_whoever_waits_for_a_date_hears_of_a_jump(
     autojump_clock: MockClock,
 ) -> None:
-    site, heard, told = Site(), [], list[float]()
-    site.watch.jumped.append(lambda: told.append(trio.current_time()))
+    site, heard = Site(), []
     with site.cluster.watch("member/alone/clock", lambda _key, value: heard.append(value)):
         for _ in range(13):
             await site.look()
     assert len(heard) == 3
-    assert told == []
+    assert site.jumps == []
     site.clock.ahead = timedelta(days=2)
     await site.look()
-    assert len(told) == 1
+    assert len(site.jumps) == 1
 
 
 DAY = timedelta(days=1)

@@ -1,0 +1,61 @@
+"""Packs large records on write, once the storage format in use allows that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from typing_extensions import override
+
+from acme_manager.domain import formats
+from acme_manager.ports.storage import Storage, Versioned, VersionInfo
+from acme_manager.storage.vault import VaultStorage
+
+
+class PackingStorage(Storage):
+    """A view of Vault that writes records with many strings in packed form, which older releases can't read.
+
+    `storage_format` returns the format version to write (domain/formats.py). This is not part of `VaultStorage`,
+    because the cluster needs storage before it can determine that version.
+    """
+
+    def __init__(self, vault: VaultStorage, storage_format: Callable[[], int]) -> None:
+        self._vault = vault
+        self._storage_format = storage_format
+
+    @override
+    async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
+        may_pack = self._storage_format() >= formats.COMPACT
+        return await self._vault.put(key, value, expected=expected, may_pack=may_pack)
+
+    @override
+    async def get(self, key: str, version: int | None = None) -> Versioned:
+        return await self._vault.get(key, version)
+
+    @override
+    async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
+        return await self._vault.get_current(key, recent=recent)
+
+    @override
+    async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
+        return await self._vault.list(prefix, skip=skip)
+
+    @override
+    async def versions(self, key: str) -> Sequence[VersionInfo]:
+        return await self._vault.versions(key)
+
+    @override
+    async def delete(self, key: str) -> None:
+        await self._vault.delete(key)
+
+    @override
+    async def undelete(self, key: str, version: int) -> None:
+        await self._vault.undelete(key, version)
+
+    @override
+    async def destroy(self, key: str, versions: Sequence[int]) -> None:
+        await self._vault.destroy(key, versions)
+
+    @override
+    async def purge(self, key: str) -> None:
+        await self._vault.purge(key)
