@@ -12,11 +12,11 @@ from acme_manager.web.viewer import Viewer
 
 HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",
-    "certificates": "manual/operations/web-ui.html",
+    "certificates": "manual/operations/web-ui.html#certificates",
     "certificate-request": "manual/certificates/request.html",
     "findings": "manual/certificates/discovery.html",
     "hosts": "manual/deployment/agent.html",
-    "inventory": "manual/operations/web-ui.html",
+    "inventory": "manual/operations/web-ui.html#other-pages",
     "issuers": "manual/certificates/certificate-authorities.html",
     "private-ca": "manual/certificates/private-ca.html",
     "dns": "manual/certificates/dns-01.html",
