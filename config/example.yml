@@ -1,11 +1,12 @@
 # ACME Manager: an example configuration with every key. Commented-out keys show their default, unless it says "none".
+# For short, complete configurations, see docs/reference/examples.md.
 # Check a file with: acme-manager-server -config-check -config-path=FILE
 # The server applies changes to its file within 30 s, or immediately with: systemctl reload acme-manager
 # The number 0 or an empty string selects the default.
 
 common:
-  # SHA-256 of the admin API key in hex: printf %s "$API_KEY" | sha256sum
-  # The admin API key with this SHA-256 hash, or a key in api_keys, is required to create API tokens. Default: none.
+  # SHA-256 of a single admin API key in hex: printf %s "$API_KEY" | sha256sum
+  # For one key per administrator, use api_keys instead (docs/access/tokens.md). Default: none.
   api_key_hash: "2c70e12b7a0646f92279f427c7b38e7334d8e5389cff167a1dc30e73f826b683"
 
   # Separate API keys for several administrators. The audit log shows a key's purpose with every action that uses the
@@ -18,10 +19,10 @@ common:
   #     read_only: true  # this key can view everything, but change nothing. Default: false
 
   # Directory for ACME accounts and their keys: <rootpath_account>/<issuer>/private_key.pem and account.json. An existing
-  # account is imported into Vault at the first start; after that the files are copies, for a rollback. Default: none.
+  # account is imported into storage at the first start; after that the files are copies, for a rollback. Default: none.
   rootpath_account: /var/lib/acme-manager/accounts
 
-  # Directory that buffers newly issued certificates and audit log entries while Vault is unavailable, until they can
+  # Directory that buffers newly issued certificates and audit log entries while storage is unavailable, until they can
   # be stored. Default: none.
   rootpath_certificate: /var/lib/acme-manager/certificates
 
@@ -39,7 +40,8 @@ common:
   # renewal_freezes: ["12-20..01-06", "fri 12:00-24:00"]
   # renewal_timezone: UTC
 
-  # Set to false to reject requests without a CSR, so that the server never creates or stores private keys.
+  # Set to false to reject requests without a CSR, so that the server generates no keys for new certificates.
+  # The install command and PKCS#12 downloads need a key that the server generated.
   # server_managed_keys: true
 
   # Record every download of a private key from the API in the audit log. Default: false.
@@ -48,7 +50,7 @@ common:
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
   # tlsa_check: true
 
-  # Base URL at which clients download the CRLs of the private CA (docs/certificates/client-certificates.md), such as
+  # Base URL at which clients download the CRLs of the private CA (docs/certificates/private-ca.md), such as
   # http://acme.example.com:8989. Default: ui.external_url.
   # crl_base_url: ""
 
@@ -73,6 +75,7 @@ common:
       # quiet_hours: ["22:00-07:00"]   # send nothing during these hours
       # timezone: UTC                  # time zone of quiet_hours and of the digest
       # after: 15m                     # how long an alert must last before a notification is sent
+      # teams: false                   # true notifies each team, at the {contact} in `to`
       digest: true                     # also send a monthly summary
 
   # Requests to CAs: the number of retries, and the shortest and longest pause between attempts, in seconds.
@@ -151,7 +154,7 @@ issuer:
     #   consecutive_failures: 1152/1152d
     #   renewals_exempt: all         # renewals exempt from the limits: all, ari (only ARI renewals) or none
 
-    # Set to true to deactivate the ACME account at this CA, and remove the account from Vault and from disk.
+    # Set to true to deactivate the ACME account at this CA, and remove the account from storage and from disk.
     # unregister: false
 
   # A CA that requires external account binding (EAB).
@@ -168,7 +171,7 @@ issuer:
     # File with CA certificates to trust for this issuer, in addition to the system trust store. Default: none.
     # ca_bundle: /etc/acme-manager/internal-ca.pem
 
-  # A private CA: a role of the Vault or OpenBao PKI engine (docs/certificates/client-certificates.md). `engine` is the mount path.
+  # A private CA: a role of the Vault or OpenBao PKI engine (docs/certificates/private-ca.md). `engine` is the mount path.
   # private-client:
   #   type: vault-pki
   #   role: clients
@@ -220,6 +223,7 @@ issuer:
 #       - group: web-team
 #         owner: web
 #         scope: [create, read, update, delete]
+#         names: ["*.example.com"]         # limits the group to certificates with these names. Default: all
 #     own_username_scope: [read]             # permissions of other users, as their own owner. Default: none, login denied
 #     locked_users: [anna]                   # users who are logged out and can't log in. Default: none
 #     ca_file: /etc/acme-manager/login-ca.pem   # File with CAs to trust in addition to the system's. Default: none

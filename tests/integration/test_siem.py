@@ -19,7 +19,7 @@ input(type="imuxsock" Socket="{folder}/log.sock")
 """
 LOGS = """
 import structlog
-from acme_manager import logs
+from acme_manager.observability import logs
 from acme_manager.domain.audit import AuditRecord, entry_to_json
 
 logs.configure("info", "json")
