@@ -7,6 +7,7 @@ alert_rules.toml and introductions/ in this directory.
 from __future__ import annotations
 
 import json
+import re
 import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -20,6 +21,7 @@ from scripts.manual import ROOT
 
 _COMMENT_COLUMNS = 120
 _PAGE_COLUMNS = 130
+_UNBREAKABLE = re.compile(r"`[^`]+`|\[[^]]+\]")
 _INSTALLED_PAGE = "file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html"
 _PAGE_URL = (
     '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html'
@@ -100,7 +102,7 @@ def troubleshooting_page() -> str:
 
 def _entry_paragraphs(key: str, entry: Entry, alerts: Sequence[str]) -> Iterator[str]:
     yield f"### {entry.heading or entry.title}"
-    yield entry.standing
+    yield _wrap(entry.standing)
     facts = []
     if entry.user_advice:
         facts.append(f"If you are not an administrator: {entry.user_advice}")
@@ -111,7 +113,16 @@ def _entry_paragraphs(key: str, entry: Entry, alerts: Sequence[str]) -> Iterator
     facts.append(f"Key: `{key}`")
     if entry.see:
         facts.append(f"See also: {entry.see}")
-    yield "\n".join(f"- {fact}" for fact in facts)
+    yield "\n".join(_wrap(f"- {fact}", indent="  ") for fact in facts)
+
+
+def _wrap(paragraph: str, indent: str = "") -> str:
+    """Break a paragraph into lines, but not inside a code span or a link, which readers search for and copy."""
+    protected = _UNBREAKABLE.sub(lambda span: span[0].replace(" ", "\0"), paragraph)
+    lines = textwrap.wrap(
+        protected, _PAGE_COLUMNS, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
+    return "\n".join(lines).replace("\0", " ")
 
 
 def acme_clients_page() -> str:
