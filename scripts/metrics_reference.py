@@ -100,7 +100,7 @@ def _table(families: Sequence[Family], labels: Mapping[str, Sequence[str]]) -> s
 
 def _scrape_development_server() -> str:
     program = Path(sys.executable).with_name("acme-manager-server")
-    command = [program, "-dev", "-dev.first-certificate=", "-server.listen-address=127.0.0.1:0"]
+    command = [str(program), "-dev", "-dev.first-certificate=", "-server.listen-address=127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         watchdog = threading.Timer(_TIMEOUT_SECONDS, server.terminate)
         watchdog.start()
