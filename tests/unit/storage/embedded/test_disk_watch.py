@@ -18,7 +18,10 @@ from acme_manager.storage.embedded import parent_watchdog
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.supervisor import PROGRAM, Supervisor
 
-IMPATIENT = "import sys, tether; tether.SILENCE = 0.01; tether.main(int(sys.argv[1]), ['/bin/sleep', '60'])"
+IMPATIENT = (
+    "import sys, parent_watchdog as watchdog; watchdog.SILENCE = 0.01; "
+    "watchdog.main(int(sys.argv[1]), ['/bin/sleep', '60'])"
+)
 
 
 def test_a_program_ends_if_nobody_vouches_for_it_any_more() -> None:
