@@ -8,6 +8,7 @@ import re
 import pytest
 
 from acme_manager import build
+from acme_manager.errors import StorageUnavailable
 from acme_manager.web.manual import FORMER_PAGES
 from acme_manager.web.menu import HELP_PAGES
 from scripts import manual_site
@@ -104,3 +105,13 @@ async def test_only_files_of_the_website_are_served(tmp_path, monkeypatch):
         outside = ("../outside.html", "%2e%2e%2foutside.html", f"{tmp_path}/outside.html")
         for name in (*outside, ".hidden.html", "notes.txt", "folder.html", "index.html%00", "x" * 300 + ".html"):
             assert (await api.client.get(f"/ui/manual/{name}")).status_code == 404, name
+
+
+async def test_the_manual_does_not_wait_for_the_storage(site, monkeypatch):
+    async def unavailable(*_):
+        raise StorageUnavailable("the storage is down")
+
+    async with open_api() as api:
+        monkeypatch.setattr(type(api.app.extensions["acme_manager"].start), "wait", unavailable)
+        assert (await api.client.get("/ui/login")).status_code >= 500
+        assert (await api.client.get("/ui/manual/index.html")).status_code == 200
