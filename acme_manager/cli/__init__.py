@@ -1,1 +1,1 @@
-"""The command lines of both programs: flags in Go's syntax, help, exit codes."""
+"""Command-line interfaces of the server and the agent: Go-style flags, help texts and exit codes."""

@@ -1,8 +1,8 @@
-"""`acme-manager-client`: looks after the certificates of this host, or answers one question.
+"""`acme-manager-client`: runs the agent, which manages this host's certificates, or runs one command.
 
-Exit codes: 0 everything is fine, 1 the configuration can't be used or something went wrong, 2 the command line can't be
-used, 3 no server answered, 4 a step failed or a certificate is not served, as far as anybody has seen (the rest was
-done), 5 a command before or after a change failed, 130 interrupted; for systemd, 78 if the configuration can't be used.
+Exit codes: 0 success, 1 invalid configuration or another error, 2 invalid command line, 3 no server reachable, 4 a step
+failed or a certificate was found not to be served (the other steps were done), 5 a command before or after a change
+failed, 130 interrupted. Under systemd, an invalid configuration exits with 78.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     invocation = read_command_line(AGENT, sys.argv[1:] if arguments is None else arguments)
     command = invocation.command
     if command == "setup":
-        from acme_manager.cli import setup_host  # a host needs it once
+        from acme_manager.cli import setup_host  # imported lazily: needed once per host
 
         return setup_host.main(invocation.words)
     names, words = split_arguments(ClientFlags, invocation.words)
@@ -52,14 +52,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ValueError as error:
         refuse(f"{PROGRAM}: invalid value for flag -client.max-deletions: {error}")
     if command or flags.once or flags.dry_run or flags.config_check or flags.import_from:
-        from acme_manager.cli.installed import INSTALLED_CLIENT  # the service names its files
+        from acme_manager.cli.installed import INSTALLED_CLIENT  # the service passes its paths as flags
 
         flags = INSTALLED_CLIENT.read(ClientFlags, PROGRAM, words)
-    asked = bool(command) or flags.dry_run or flags.config_check or bool(flags.import_from)
-    stream = sys.stderr.buffer if asked else sys.stdout.buffer
-    sentences = wants_sentences(flags.log_format, stream)
-    level = "warn" if asked else flags.log_level
-    logs.configure(level, flags.log_format, stream, sentences=sentences and (asked or flags.once))
+    prints_result = bool(command) or flags.dry_run or flags.config_check or bool(flags.import_from)
+    stream = sys.stderr.buffer if prints_result else sys.stdout.buffer
+    plain_text = wants_sentences(flags.log_format, stream)
+    level = "warn" if prints_result else flags.log_level
+    logs.configure(level, flags.log_format, stream, sentences=plain_text and (prints_result or flags.once))
     if flags.manager_token:
         structlog.get_logger(__name__).warning(
             "all users of this host can see -client.manager-token in the process list; -client.token-file is safer"
@@ -67,8 +67,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         return _check(flags, os.environ) if flags.config_check else _run(flags, command, names)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
-        code = report(structlog.get_logger(__name__), error, sentences=sentences)
-        return UNREACHABLE if is_unreachable(leaves(error)) else code
+        exit_code = report(structlog.get_logger(__name__), error, sentences=plain_text)
+        return UNREACHABLE if is_unreachable(leaves(error)) else exit_code
 
 
 def _run(flags: ClientFlags, command: str, names: Sequence[str]) -> int:
@@ -81,7 +81,7 @@ def _run(flags: ClientFlags, command: str, names: Sequence[str]) -> int:
 
         upgrade(runner)
     if command or flags.dry_run or flags.import_from:
-        from acme_manager.agent.subcommands import Subcommands  # the service shows nobody tables
+        from acme_manager.agent.subcommands import Subcommands  # the service never prints tables
 
         return trio.run(Subcommands(runner=runner).run, command, names)
     if flags.once:
@@ -98,20 +98,21 @@ def _check(flags: ClientFlags, environ: Mapping[str, str]) -> int:
             return OK
         print(error.lines)
         return INVALID
-    objections = loaded.objections or trio.run(broken, loaded.config.destinations)
-    lenient = objections if flags.config_check_lenient else ()
-    blind = trio.run(unseen, loaded.config.destinations) if not objections else ()
-    for warning in (*ineffective_flags(flags), *loaded.warnings, *lenient, *blind):
+    config_problems = loaded.objections or trio.run(broken, loaded.config.destinations)
+    tolerated_problems = config_problems if flags.config_check_lenient else ()
+    unverifiable_warnings = trio.run(unseen, loaded.config.destinations) if not config_problems else ()
+    for warning in (*ineffective_flags(flags), *loaded.warnings, *tolerated_problems, *unverifiable_warnings):
         print(f"warning: {warning}")
-    common, own = loaded.config.common, [one for one in loaded.config.certificates if not one.device_key]
-    if own and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):
+    common = loaded.config.common
+    host_certificates = [certificate for certificate in loaded.config.certificates if not certificate.device_key]
+    if host_certificates and not (flags.pull_only or common.certificate_deploy or common.certificate_backup):
         print(
             "warning: common: no certificates will be ordered, because certificate_deploy (install on this host) and "
             "certificate_backup (store in Vault) are both off. To order and install the listed certificates, set "
             "'certificate_deploy: true' in the 'common' section"
         )
-    if objections and not lenient:
-        print("\n".join(map(str, objections)))
+    if config_problems and not tolerated_problems:
+        print("\n".join(map(str, config_problems)))
         return INVALID
     print("config file is valid")
     return OK

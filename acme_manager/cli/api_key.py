@@ -1,4 +1,4 @@
-"""`acme-manager-server api-key`: replaces an administrator's key in the whole cluster, while the old one goes on."""
+"""`acme-manager-server api-key`: rotates an admin API key on all nodes. The old key stays valid during an overlap."""
 
 from __future__ import annotations
 
@@ -80,44 +80,51 @@ def _run(flags: ApiKeyFlags, purpose: str) -> int:
         trio.run(_note, config, ended, "", "api-key -end-old", "api_key.end")
         print(f"All old API keys from earlier rotations stop working on every node {_SOON}.")
         return 0
-    known = config.common.administrators
-    nobody = not known or (config.locked_out and not purpose)  # but those who may only look
-    old = None if nobody or flags.new else _meant(known, purpose)
-    (key, hash), text = make_key(), read_text(places.config)
-    if old:
-        text, purpose = with_new_hash(text, old.hash, hash), old.purpose
+    admin_keys = config.common.administrators
+    has_no_key_to_rotate = not admin_keys or (config.locked_out and not purpose)  # read-only keys may still exist
+    old_key = None if has_no_key_to_rotate or flags.new else _meant(admin_keys, purpose)
+    key, new_hash = make_key()
+    text = read_text(places.config)
+    if old_key:
+        text = with_new_hash(text, old_key.hash, new_hash)
+        purpose = old_key.purpose
     else:
         purpose = purpose or config.contact or "administrator"
-        _require_new(purpose, known if flags.new else ())
-        text = with_key(text, hash, purpose)
-    until = SystemClock().now() + timedelta(seconds=flags.overlap) if flags.overlap else None
-    everywhere = False
-    with handing_out(key, f"The new API key{f' of {purpose}' if purpose else ''}", flags.api_key_file):
-        if old and not flags.offline:
-            change = partial(with_replacement, old=old.hash, new=hash, until=until)
-            everywhere = trio.run(_note, config, change, _OFFLINE, "api-key", "api_key.replace", _name(old))
+        _require_new(purpose, admin_keys if flags.new else ())
+        text = with_key(text, new_hash, purpose)
+    overlap_end = SystemClock().now() + timedelta(seconds=flags.overlap) if flags.overlap else None
+    is_cluster_wide = False
+    label = f"The new API key of {purpose}" if purpose else "The new API key"
+    with handing_out(key, label, flags.api_key_file):
+        if old_key and not flags.offline:
+            change = partial(with_replacement, old=old_key.hash, new=new_hash, until=overlap_end)
+            is_cluster_wide = trio.run(_note, config, change, _OFFLINE, "api-key", "api_key.replace", _name(old_key))
         try:
             write(places.config, text.encode())
         except OSError as error:
-            if not everywhere:
+            if not is_cluster_wide:
                 raise
             print(
                 f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway, "
                 "because the nodes read the new key from storage. No action is needed."
             )
-    others = ", ".join(other_members(config.common.ring_members))
-    if not everywhere:
-        instead = " instead of the old one" if old else ""
+    other_nodes = ", ".join(other_members(config.common.ring_members))
+    if not is_cluster_wide:
+        instead = " instead of the old one" if old_key else ""
         print(f"\nThe server accepts the new key{instead} once it reloads {places.config}, {_SOON}.")
-        if others:
-            print(f"Copy {places.config} to the other nodes: {others}.")
+        if other_nodes:
+            print(f"Copy {places.config} to the other nodes: {other_nodes}.")
         return 0
     print(f"\nEvery node accepts the new key {_SOON}.")
-    if until:
-        end = f"The Cluster page shows who still uses the old key. To revoke it now: {_PROGRAM} -end-old{places.flags}"
-        print(f"The old key stays valid until {until.astimezone():%-d %b %Y, %H:%M}. {end}")
-    if others:
-        print(f"You don't need to update {places.config.name} on {others}: all nodes read the new key from storage.")
+    if overlap_end:
+        revoke_advice = (
+            f"The Cluster page shows who still uses the old key. To revoke it now: {_PROGRAM} -end-old{places.flags}"
+        )
+        print(f"The old key stays valid until {overlap_end.astimezone():%-d %b %Y, %H:%M}. {revoke_advice}")
+    if other_nodes:
+        print(
+            f"You don't need to update {places.config.name} on {other_nodes}: all nodes read the new key from storage."
+        )
     return 0
 
 
@@ -126,26 +133,26 @@ def _name(key: ApiKey) -> str:
 
 
 def _require_new(purpose: str, known: Sequence[ApiKey]) -> None:
-    if purpose.casefold() in {_name(one).casefold() for one in known}:
+    if purpose.casefold() in {_name(key).casefold() for key in known}:
         raise Conflict(
             f"{purpose} already has an API key: omit -new to rotate it, or choose another name for the new key"
         )
 
 
 def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
-    """Return the key with a purpose, or with one that has these words. Raises NotFound, Conflict."""
-    words = purpose.casefold()
-    exact = [one for one in known if _name(one).casefold() == words]
-    found = exact or [one for one in known if words in _name(one).casefold()]
-    if len(found) == 1:
-        return found[0]
-    names = ", ".join(quote(_name(one)) for one in known)
-    if len(exact) > 1:
+    """Return the only key whose purpose equals, or else contains, `purpose`. Raises NotFound, Conflict."""
+    search_text = purpose.casefold()
+    exact_matches = [key for key in known if _name(key).casefold() == search_text]
+    matches = exact_matches or [key for key in known if search_text in _name(key).casefold()]
+    if len(matches) == 1:
+        return matches[0]
+    names = ", ".join(quote(_name(key)) for key in known)
+    if len(exact_matches) > 1:
         raise Conflict(
-            f"common.api_keys in config.yml has {len(exact)} keys with the same 'purpose' field, '{purpose}': "
+            f"common.api_keys in config.yml has {len(exact_matches)} keys with the same 'purpose' field, '{purpose}': "
             "give each a different purpose, then run the command again"
         )
-    if found:
+    if matches:
         raise Conflict(f"several API keys match: run 'acme-manager-server api-key NAME', where NAME is one of: {names}")
     raise NotFound(
         f"there is no API key for '{purpose}'. The existing keys are for: {names}. To create a new key, add -new"
@@ -153,9 +160,10 @@ def _meant(known: Sequence[ApiKey], purpose: str) -> ApiKey:
 
 
 async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: str, *command: str) -> bool:
-    """Have every node go by a change. Return False if no server has run yet, so that nobody needs to know.
+    """Apply a change to the key rotations in storage, which all nodes read.
 
-    Raises Conflict if that is not possible.
+    Returns False if no server has run yet, so that there is no node to inform. Raises Conflict if storage is
+    unavailable or some nodes run an older release.
     """
     from prometheus_client import CollectorRegistry
 
@@ -183,20 +191,20 @@ async def _note(config: Config, change: Callable[[Replaced], Replaced], remedy: 
 
 
 def make_key() -> tuple[str, str]:
-    """Return a new key, and its hash."""
+    """Return a new API key and its hash."""
     key = secrets.token_urlsafe(32)
     return key, hash_secret(key)
 
 
 def with_key(text: str, hash: str, purpose: str) -> str:
-    """Return the text of a configuration with one more key. Raises InvalidRequest."""
+    """Return the configuration text with an additional API key. Raises InvalidRequest."""
     return with_item(text, ("common", "api_keys"), {"hash": hash, "purpose": purpose})
 
 
 def with_new_hash(text: str, old: str, new: str) -> str:
-    """Return the text of a configuration with another hash in place of one, wherever that is. Raises InvalidRequest."""
+    """Return the configuration text with every occurrence of `old_hash` replaced. Raises InvalidRequest."""
     changed = re.sub(rf"\b{old}\b", new, text, flags=re.IGNORECASE)
     if changed == text:
-        told = "the key's hash was not found as plain text in config.yml: remove the key, then create one with -new"
-        raise InvalidRequest(told, "common")
+        message = "the key's hash was not found as plain text in config.yml: remove the key, then create one with -new"
+        raise InvalidRequest(message, "common")
     return changed

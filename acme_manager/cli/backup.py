@@ -33,24 +33,25 @@ _CONNECTIONS = 8
 
 
 async def back_up(config: Config, flags: Flags, file: Path) -> None:
-    """Write everything in storage to an encrypted file; in a folder, it is named after the time.
+    """Write all data in storage to an encrypted file. If `file` is a directory, create a timestamped file in it.
 
-    Raises ConfigInvalid, BackupInvalid, OSError, and what storage does.
+    Raises ConfigInvalid, BackupInvalid, OSError and storage errors.
     """
-    began = SystemClock().now()
-    file = in_folder(file, f"acme-manager-{began:%Y%m%dT%H%M%SZ}.age")
-    start = BackupStart(id=secrets.token_hex(8), made=rfc3339(began))
+    started_at = SystemClock().now()
+    file = in_folder(file, f"acme-manager-{started_at:%Y%m%dT%H%M%SZ}.age")
+    start = BackupStart(id=secrets.token_hex(8), made=rfc3339(started_at))
     command = HostCommand("backup", "storage.backup", str(file), f"for {', '.join(flags.backup_recipient)}")
     async with (
         open_storage(config, flags, CollectorRegistry(), connections=_CONNECTIONS) as storage,
-        noting_backup(storage, config.vault.certificate_prefix, began, flags.backup_interval),
+        noting_backup(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
     ):
-        recipients, saving = _recipients(flags), Saving(storage=storage, prefixes=prefixes_of(config.vault))
+        recipients = _recipients(flags)
+        writer = Saving(storage=storage, prefixes=prefixes_of(config.vault))
         async with noted(config.vault, command):
-            with replacement(file, as_invoker) as new:
-                await encrypt(new, recipients, partial(saving.run, start))
-    said = f"certificates: {saving.certificates}, tokens: {saving.tokens}, secrets in total: {saving.secrets}"
-    print(f"{file} written and verified; {said}", file=beside(file))
+            with replacement(file, as_invoker) as output:
+                await encrypt(output, recipients, partial(writer.run, start))
+    summary = f"certificates: {writer.certificates}, tokens: {writer.tokens}, secrets in total: {writer.secrets}"
+    print(f"{file} written and verified; {summary}", file=beside(file))
     print(
         f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
         "those files up separately. Keep the backup's decryption key in a different place from this backup and "
@@ -60,27 +61,27 @@ async def back_up(config: Config, flags: Flags, file: Path) -> None:
 
 
 async def restore(config: Config, flags: Flags, file: Path) -> None:
-    """Write a backup to the storage in the configuration, after reading all of it once.
+    """Validate a whole backup file, then restore it into the configured storage.
 
-    Raises ConfigInvalid, BackupInvalid, Conflict, OSError, and what storage does.
+    Raises ConfigInvalid, BackupInvalid, Conflict, OSError and storage errors.
     """
     with as_invoker():
         identities = _identities(flags)
 
-    with open_named(file) as opened:
-        whole = BackupReader()
-        await decrypt(opened, identities, whole.take)
-        start, end = whole.close()
+    with open_named(file) as backup_file:
+        validating_reader = BackupReader()
+        await decrypt(backup_file, identities, validating_reader.take)
+        start, end = validating_reader.close()
         async with open_storage(
             config, flags, CollectorRegistry(), connections=_CONNECTIONS, may_create=True
         ) as storage:
-            packing = PackingStorage(storage, lambda: end.format)
-            restoring = Restoring(storage=packing, prefixes=prefixes_of(config.vault))
-            await restoring.begin(start, end, replacing=flags.backup_replace, empty=whole.empty)
-            opened.seek(0)
+            packing_storage = PackingStorage(storage, lambda: end.format)
+            restorer = Restoring(storage=packing_storage, prefixes=prefixes_of(config.vault))
+            await restorer.begin(start, end, replacing=flags.backup_replace, empty=validating_reader.empty)
+            backup_file.seek(0)
             async with noted(config.vault, HostCommand("restore", "storage.restore", str(file), start.made)):
-                await decrypt(opened, identities, BackupReader(restoring.write).take)
-                await restoring.end()
+                await decrypt(backup_file, identities, BackupReader(restorer.write).take)
+                await restorer.end()
     print(
         f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). Start the server on this host "
         "first. Then add other nodes with `acme-manager-server invite`; do not copy this node's data to them."
@@ -89,17 +90,22 @@ async def restore(config: Config, flags: Flags, file: Path) -> None:
 
 def _recipients(flags: Flags) -> Sequence[Recipient]:
     if not flags.backup_recipient:
-        missing = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
-        raise wrong_flag("-backup.recipient", missing)
-    return [checked("-backup.recipient", read_recipient, one) for one in flags.backup_recipient]
+        message = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
+        raise wrong_flag("-backup.recipient", message)
+    return [checked("-backup.recipient", read_recipient, recipient) for recipient in flags.backup_recipient]
 
 
 def _identities(flags: Flags) -> Sequence[Identity]:
-    secret, file = flags.backup_passphrase_file, flags.backup_identity_file
-    passphrase = (
-        checked("-backup.passphrase-file", lambda it: read_text(Path(it)).rstrip("\r\n"), secret) if secret else ""
+    passphrase_file = flags.backup_passphrase_file
+    identity_file = flags.backup_identity_file
+    passphrase = ""
+    if passphrase_file:
+        passphrase = checked(
+            "-backup.passphrase-file", lambda path: read_text(Path(path)).rstrip("\r\n"), passphrase_file
+        )
+    if not identity_file:
+        message = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
+        raise wrong_flag("-backup.identity-file", message)
+    return checked(
+        "-backup.identity-file", lambda path: read_identities(Path(path).read_bytes(), passphrase), identity_file
     )
-    if not file:
-        missing = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
-        raise wrong_flag("-backup.identity-file", missing)
-    return checked("-backup.identity-file", lambda it: read_identities(Path(it).read_bytes(), passphrase), file)

@@ -61,7 +61,7 @@ VERSION_COMMAND = Command(name="version", summary="Print the version.", examples
 
 
 class Invocation(msgspec.Struct, frozen=True):
-    """A command line, taken apart. `path` is the program, followed by the command and subcommand, if any."""
+    """A parsed command line. `path` is the program, followed by the command and subcommand, if any."""
 
     path: tuple[Command, ...]
     words: list[str]  # everything except the names in `path`
@@ -112,7 +112,7 @@ def read_command_line(program: Command, words: Sequence[str]) -> Invocation:
 def _find_command(invocation: Invocation) -> Invocation:
     """Move the command from the words to the path. A command's name may also be the value of a flag before it."""
     words = invocation.words
-    found = invocation
+    resolved = invocation
     for position, word in enumerate(words):
         command = invocation.path[-1].find(word)
         if command is None:
@@ -120,8 +120,10 @@ def _find_command(invocation: Invocation) -> Invocation:
         candidate = Invocation((*invocation.path, command), [*words[:position], *words[position + 1 :]])
         flags = [*invocation.declared_flags, *candidate.declared_flags]
         if argument_positions(flags, words)[:1] == [position]:
-            found = candidate  # the last one wins: in `-issuer backup init`, only `init` knows that -issuer has a value
-    return found if found is invocation else _find_command(found)
+            resolved = (
+                candidate  # the last one wins: in `-issuer backup init`, only `init` knows that -issuer has a value
+            )
+    return resolved if resolved is invocation else _find_command(resolved)
 
 
 def _reject_unknown_command(invocation: Invocation) -> None:
@@ -141,7 +143,9 @@ def _suggest(word: str, invocation: Invocation) -> str:
     """Return the command, subcommand or flag that is most similar to a word, or an empty string."""
     commands = invocation.path[-1].commands
     choices = {flag.name: f"-{flag.name}" for flag in invocation.declared_flags}
-    choices |= {inner.name: f"{command.name} {inner.name}" for command in commands for inner in command.commands}
+    choices |= {
+        subcommand.name: f"{command.name} {subcommand.name}" for command in commands for subcommand in command.commands
+    }
     choices |= {name: command.name for command in commands for name in (command.name, *command.aliases)}
     matches = difflib.get_close_matches(word, choices, n=1, cutoff=_MIN_SIMILARITY)
     return choices[matches[0]] if matches else ""
@@ -160,7 +164,7 @@ def _check_arguments(invocation: Invocation) -> None:
     # The value of a mistyped flag looks like an argument, so report the flag first.
     _check_flags(invocation, [word for position, word in enumerate(invocation.words) if position not in positions])
     if len(positions) < command.min_arguments:
-        choices = ", ".join(inner.name for inner in command.commands)
+        choices = ", ".join(subcommand.name for subcommand in command.commands)
         advice = f"choose one of: {choices}" if choices else f"usage: {invocation.synopsis}"
         refuse(f"{invocation.title}: {command.arguments} is missing; {advice}")
     if command.max_arguments is not None and len(positions) > command.max_arguments:
@@ -170,27 +174,28 @@ def _check_arguments(invocation: Invocation) -> None:
 
 def help_text(invocation: Invocation, *, all_flags: bool) -> str:
     """Return the help of a program or command: purpose, subcommands, flags and examples."""
-    command, declared = invocation.path[-1], invocation.declared_flags
+    command = invocation.path[-1]
+    declared = invocation.declared_flags
     if all_flags:
-        shown = list(declared)
+        listed_flags = list(declared)
     elif command.flags_class and not command.shown_flags:
-        shown = [flag for flag in declared if flag.common]
+        listed_flags = [flag for flag in declared if flag.common]
     else:
-        shown = [flag for flag in declared if flag.name in command.shown_flags]
+        listed_flags = [flag for flag in declared if flag.name in command.shown_flags]
     description = " ".join(filter(None, (command.summary, command.details)))
     sections = [f"Usage: {invocation.synopsis}", textwrap.fill(description, _WIDTH, break_on_hyphens=False)]
     if command.aliases:
         sections.append(f"Also accepted as: {', '.join(command.aliases)}")
     if command.commands:
-        sections.append(_command_list({inner.name: inner.summary for inner in command.commands}))
-    if shown:
-        sections.append("Flags (-name or --name, before or after the command):\n" + flag_lines(shown).rstrip())
+        sections.append(_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
+    if listed_flags:
+        sections.append("Flags (-name or --name, before or after the command):\n" + flag_lines(listed_flags).rstrip())
     examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
     sections.append("\n".join(("Examples:", *examples)))
     notes = []
     if command.commands:
         notes.append(f"Run '{invocation.title} COMMAND -help' for the flags and examples of a command.")
-    if shown and len(shown) < len(declared):
+    if listed_flags and len(listed_flags) < len(declared):
         notes.append(f"Run '{invocation.title} -help-all' to list all flags.")
     if command.manual_page:
         notes.append(f"Manual: {manual(command.manual_page)}")

@@ -1,4 +1,4 @@
-"""`-dns.list`, `-dns.show` and `-dns.check`: which DNS providers exist, and whether one works."""
+"""`-dns.list`, `-dns.show` and `-dns.check`: list, describe and test DNS providers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from acme_manager.services.runtime.storage import open_storage
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import together
 
-_AT_ONCE = 4  # programs
+_AT_ONCE = 4
 _TIERS = (Tier.OWN, Tier.VERIFIED, Tier.RECORDED, Tier.MAPPED)
 _MEANINGS = {
     Tier.VERIFIED: "tested against a real DNS server, with validation by a test CA",
@@ -39,19 +39,20 @@ _MEANINGS = {
 
 
 def show(name: str) -> None:
-    """`-dns.list`, and `-dns.show NAME` with a name. Needs no configuration.
+    """Print all providers (`-dns.list`), or a `.env` template for the named provider (`-dns.show NAME`).
 
-    The list includes the providers of extras that are not installed. Raises InvalidRequest for an unknown name.
+    Needs no configuration. The list includes the providers of extras that are not installed. Raises InvalidRequest for
+    an unknown name.
     """
     registry = all_providers()
-    found = [one for one in registry.providers() if one.name == name]
-    if name and not found:
+    matches = [provider for provider in registry.providers() if provider.name == name]
+    if name and not matches:
         raise registry.missing(name)
-    print(*(details(found[0]) if name else lines(registry.providers())), sep="\n")
+    print(*(details(matches[0]) if name else lines(registry.providers())), sep="\n")
 
 
 def all_providers() -> Registry:
-    """Return the registry of every source, without the plugins of a configuration."""
+    """Return a registry with the providers of every source, except for the plugins of a configuration."""
     return Registry(sources_of(_runner()))
 
 
@@ -60,30 +61,34 @@ def _runner() -> PluginRunner:
 
 
 def unavailable(config: Config, warn: Callable[[Complaint], None]) -> Iterator[tuple[Steps, str]]:
-    """For `-config-check`: yield the path of each provider that this installation lacks, with what would add it.
+    """Yield the configuration path of each provider that is not installed, with installation advice.
 
-    Variables only cause warnings, as the file may be checked on another host than the server's.
+    Used by `-config-check`. Invalid variables only cause warnings, because the file may be checked on another host than
+    the server's.
     """
-    registry, lookup = all_providers().at(config), Lookup(config.dns)
+    registry = all_providers().at(config)
+    lookup = Lookup(config.dns)
     for use in uses_of(config):
         try:
             registry.check(use.provider, use.environ, lookup)
-            for one in registry.doubts(use.provider, use.environ):
-                warn(one)
+            for warning in registry.doubts(use.provider, use.environ):
+                warn(warning)
         except ConfigInvalid as error:
-            for one in error.complaints if use.complete else ():
-                warn(one)
+            for validation_error in error.complaints if use.complete else ():
+                warn(validation_error)
         except Rejected as error:
             yield use.path, str(error)
 
 
 async def broken(config: Config) -> Sequence[tuple[Steps, str]]:
-    """For `-config-check`: start each DNS program that the server would start, and return why some would not work.
+    """Start each DNS plugin that the server would start, and return the configuration path and error of failures.
 
-    A hook is only examined: it may do something whatever it is asked.
+    Used by `-config-check`. Hook plugins are inspected but not started, because any call may have side effects.
     """
-    registry, lookup, runner = all_providers().at(config), Lookup(config.dns), _runner()
-    programs: dict[Path, tuple[Steps, Callable[[], Awaitable[str]]]] = {
+    registry = all_providers().at(config)
+    lookup = Lookup(config.dns)
+    runner = _runner()
+    checks_by_path: dict[Path, tuple[Steps, Callable[[], Awaitable[str]]]] = {
         plugin.path: (
             ("common", "plugins", index, "path"),
             partial(runner.trouble if plugin.type == DNS else runner.refusal, plugin),
@@ -91,64 +96,77 @@ async def broken(config: Config) -> Sequence[tuple[Steps, str]]:
         for index, plugin in enumerate(config.common.plugins)
     }
     for use in uses_of(config):
-        with suppress(ConfigInvalid, Rejected):  # `unavailable` says so
+        with suppress(ConfigInvalid, Rejected):  # already reported as unavailable
             provider = registry.check(use.provider, use.environ, lookup)
             if isinstance(provider, PluginProvider):
-                trial = partial(runner.trouble, provider.plugin, provider.interpreter)
-                programs.setdefault(provider.plugin.path, (use.path, trial))
-    found = await together(lambda one: one[1](), programs.values(), at_once=_AT_ONCE)
-    return [(place, why) for (place, _), why in zip(programs.values(), found, strict=True) if why]
+                check = partial(runner.trouble, provider.plugin, provider.interpreter)
+                checks_by_path.setdefault(provider.plugin.path, (use.path, check))
+    errors = await together(lambda path_and_check: path_and_check[1](), checks_by_path.values(), at_once=_AT_ONCE)
+    return [
+        (config_path, error) for (config_path, _), error in zip(checks_by_path.values(), errors, strict=True) if error
+    ]
 
 
 def parse_target(text: str) -> tuple[str, str]:
-    """Return a provider as in `dns_challenge`, and a domain that a certificate could be for. Raises InvalidRequest."""
-    before, address, after = text.strip().partition("://")  # of a pasted URL
-    provider, colon, domain = before.rpartition(":")
+    """Split `PROVIDER:ZONE` into a `dns_challenge` value and a valid certificate domain. Raises InvalidRequest."""
+    before_scheme_separator, scheme_separator, after_scheme_separator = text.strip().partition(
+        "://"
+    )  # the zone may be a pasted URL
+    provider, colon, domain = before_scheme_separator.rpartition(":")
     if not (provider and colon and domain):
         raise InvalidRequest(f"'{text}' is not in the form PROVIDER:ZONE, such as ovh:example.com", "dns.check")
-    return (provider, parse_identifier(bare_name(domain + address + after)).base)
+    return (provider, parse_identifier(bare_name(domain + scheme_separator + after_scheme_separator)).base)
 
 
 async def check_provider(config: Config, flags: Flags, text: str, say: Say = print) -> None:
-    """`-dns.check PROVIDER:ZONE`: write a record like an order would, wait for it, remove it, and print each step.
+    """Run `-dns.check PROVIDER:ZONE`: create a test record, wait for it, remove it, and report each step.
 
-    The owners that credentials are restricted to don't matter here. Raises InvalidRequest, ConfigInvalid, DnsFailed and
-    what storage raises; the record is removed whatever happens.
+    Owner restrictions of credentials are ignored. The record is always removed. Raises InvalidRequest, ConfigInvalid,
+    DnsFailed and storage errors.
     """
-    (provider, domain), metrics = parse_target(text), CollectorRegistry()
-    sets = {name: attrs.evolve(one, owners=()) for name, one in config.dns_credentials.items()}
+    provider, domain = parse_target(text)
+    metrics = CollectorRegistry()
+    credential_sets = {
+        name: attrs.evolve(credentials, owners=()) for name, credentials in config.dns_credentials.items()
+    }
     storage = None
     async with AsyncExitStack() as stack:
-        if any(one.vault or one.env_from for one in sets.values()):
+        if any(credentials.vault or credentials.env_from for credentials in credential_sets.values()):
             storage = await stack.enter_async_context(open_storage(config, flags, metrics))
-        unrestricted = attrs.evolve(config, dns_credentials=sets)
+        unrestricted = attrs.evolve(config, dns_credentials=credential_sets)
         solvers = DnsSolvers.of(unrestricted, metrics, all_providers(), secrets=Secrets(storage))
         await try_record(solvers, provider, domain, say)
 
 
 def totals(providers: Iterable[ProviderInfo]) -> str:
     """Return the number of providers in each tier, without aliases."""
-    count = Counter(one.tier for one in providers if not one.same_as)
-    return ", ".join(f"{count[tier]} {tier}" for tier in _TIERS if count[tier])
+    counts = Counter(provider.tier for provider in providers if not provider.same_as)
+    return ", ".join(f"{counts[tier]} {tier}" for tier in _TIERS if counts[tier])
 
 
 def lines(providers: Iterable[ProviderInfo]) -> Iterable[str]:
     """Yield one line per provider, in columns, and the totals."""
-    found = sorted(providers, key=lambda one: one.name)
-    wide = max(len(one.name) for one in found)
-    for one in found:
-        notes = [one.summary, *([f"the same as {one.same_as}"] if one.same_as else [])]
-        notes += [f"requires {one.extra}"] if one.extra else []
-        yield f"{one.name:{wide}}  {one.tier:9} {one.source:9} {', '.join(notes)}".rstrip()
-    yield f"{totals(found)}. verified: {_MEANINGS[Tier.VERIFIED]}. recorded: {_MEANINGS[Tier.RECORDED]}."
+    sorted_providers = sorted(providers, key=lambda provider: provider.name)
+    name_width = max(len(provider.name) for provider in sorted_providers)
+    for provider in sorted_providers:
+        notes = [provider.summary]
+        if provider.same_as:
+            notes.append(f"the same as {provider.same_as}")
+        if provider.extra:
+            notes.append(f"requires {provider.extra}")
+        yield f"{provider.name:{name_width}}  {provider.tier:9} {provider.source:9} {', '.join(notes)}".rstrip()
+    yield f"{totals(sorted_providers)}. verified: {_MEANINGS[Tier.VERIFIED]}. recorded: {_MEANINGS[Tier.RECORDED]}."
     yield f"mapped: {_MEANINGS[Tier.MAPPED]}. -dns.show NAME prints a .env template for a provider."
-    yield from (f"To add {extra}: {how_to_add(extra)}" for extra in sorted({one.extra for one in found} - {""}))
+    yield from (
+        f"To add {extra}: {how_to_add(extra)}"
+        for extra in sorted({provider.extra for provider in sorted_providers} - {""})
+    )
 
 
 def details(one: ProviderInfo) -> Iterator[str]:
-    """Yield lines for `.env` with every variable of a provider, with those that few people need as comments."""
-    also = f", the same as {one.same_as}" if one.same_as else ""
-    yield f"# {one.summary}. In config.yml: dns_challenge: {one.name}{also}"
+    """Yield the lines of a `.env` template with every variable of a provider. Rarely needed ones are commented out."""
+    alias_note = f", the same as {one.same_as}" if one.same_as else ""
+    yield f"# {one.summary}. In config.yml: dns_challenge: {one.name}{alias_note}"
     yield f"# {one.source}, {one.tier}: {_MEANINGS[one.tier]}."
     if one.extra:
         yield f"# To add {one.extra}: {how_to_add(one.extra)}"

@@ -1,4 +1,7 @@
-"""What both programs do with an error that ends them: systemd must know more than others, and may hide files."""
+"""Reports fatal errors of both programs and chooses the exit code.
+
+systemd is a special case: it needs an exit code for errors that a restart can't fix, and it may hide credential files.
+"""
 
 from __future__ import annotations
 
@@ -25,59 +28,61 @@ def wants_sentences(log_format: str, log_stream: BinaryIO) -> bool:
 
 
 def report(log: Any, error: BaseException, *, sentences: bool = False) -> int:
-    """Log why a program ends, and return its exit code. Only unexpected errors get a traceback.
+    """Log the error that ends the program, and return the exit code. Only unexpected errors get a traceback.
 
-    With `sentences`, the reason is printed to stderr for a person instead.
+    With `plain_text`, the error is printed to stderr instead of logged. An interrupt or a closed stdout pipe is not
+    reported as an error.
 
-    No error is that people have interrupted it, or read enough of its output. The code is 78 for systemd if another
-    start would fail as well, since a file has to be corrected first. What the command line names may come with time: an
-    address of this host, a free port.
+    Under systemd, the exit code is 78 if a file must be corrected first, because a restart would fail as well. Errors
+    in flags don't count: an address of this host or a free port may become available later.
     """
-    found = leaves(error)
-    if any(isinstance(one, KeyboardInterrupt) for one in found):
+    errors = leaves(error)
+    if any(isinstance(leaf, KeyboardInterrupt) for leaf in errors):
         return INTERRUPTED
-    if any(isinstance(one, BrokenPipeError) for one in found) and reader_is_gone():
+    if any(isinstance(leaf, BrokenPipeError) for leaf in errors) and reader_is_gone():
         return 0
-    for one in found:
-        if isinstance(one, SystemExit):
-            raise one
-    invalid = [leaf for leaf in found if isinstance(leaf, ConfigInvalid)]
-    others = [leaf for leaf in found if not isinstance(leaf, ConfigInvalid)]
-    unexpected = None if all(isinstance(leaf, AcmeManagerError | OSError) for leaf in others) else error
-    messages = list(dict.fromkeys(map(_said, others)))
+    for leaf in errors:
+        if isinstance(leaf, SystemExit):
+            raise leaf
+    config_errors = [leaf for leaf in errors if isinstance(leaf, ConfigInvalid)]
+    other_errors = [leaf for leaf in errors if not isinstance(leaf, ConfigInvalid)]
+    unexpected = None if all(isinstance(leaf, AcmeManagerError | OSError) for leaf in other_errors) else error
+    messages = list(dict.fromkeys(map(_said, other_errors)))
     if sentences:
-        _print_errors(invalid, messages, unexpected)
+        _print_errors(config_errors, messages, unexpected)
     else:
-        for leaf in invalid:
+        for leaf in config_errors:
             logs.log_complaints(log, leaf)
         if messages:
             details = {"exc_info": unexpected} if unexpected else {}
             log.error("exiting because of an error", err="; ".join(messages), **details)
-    lasting = all(isinstance(one, ConfigInvalid) and one.in_file for one in found)
-    return CONFIGURATION if lasting and Systemd() else 1
+    is_permanent = all(isinstance(leaf, ConfigInvalid) and leaf.in_file for leaf in errors)
+    return CONFIGURATION if is_permanent and Systemd() else 1
 
 
 def _print_errors(invalid: Sequence[ConfigInvalid], messages: Sequence[str], unexpected: BaseException | None) -> None:
     if unexpected:
         traceback.print_exception(unexpected)
     for error in invalid:
-        for complaint in error.complaints:
-            in_file = f" in {error.source}" if error.in_file and complaint.where != error.source else ""
-            print(f"Error{in_file}: {complaint}", file=sys.stderr)
+        for validation_error in error.complaints:
+            in_file = f" in {error.source}" if error.in_file and validation_error.where != error.source else ""
+            print(f"Error{in_file}: {validation_error}", file=sys.stderr)
     for message in messages:
         print(f"Error: {message}", file=sys.stderr)
 
 
 def _said(error: BaseException) -> str:
-    """Return an error's message; those that are not ours need their type to be understood, or who may not do that."""
+    """Return an error's message. Add the user to a permission error, and the type to any other foreign exception."""
     if isinstance(error, PermissionError) and error.filename:
         return f"{error.filename}: {error.strerror} for {user_name(os.geteuid())}"
     return str(error) if isinstance(error, AcmeManagerError) else f"{type(error).__name__}: {error}"
 
 
 def may_be_hidden(error: ConfigInvalid, environ: Mapping[str, str]) -> bool:
-    """Return whether this is only about files that systemd may hide: what `ExecReload=` runs sees no credentials."""
-    credentials = environ.get("CREDENTIALS_DIRECTORY", "")
-    seen = not credentials or os.path.exists(credentials)  # noqa: PTH110 Path raises an error if it may not look
+    """Return True if all errors are about files that systemd may hide: `ExecReload=` commands see no credentials."""
+    credentials_dir = environ.get("CREDENTIALS_DIRECTORY", "")
+    is_visible = not credentials_dir or os.path.exists(credentials_dir)  # noqa: PTH110 Path.exists raises PermissionError
     reasons = os.strerror(errno.ENOENT), os.strerror(errno.EACCES)
-    return not seen and all(one.message.partition(" (line ")[0].endswith(reasons) for one in error.complaints)
+    return not is_visible and all(
+        validation_error.message.partition(" (line ")[0].endswith(reasons) for validation_error in error.complaints
+    )

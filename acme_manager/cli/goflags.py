@@ -1,7 +1,7 @@
-"""Command lines in the syntax of Go's `flag` package, parsed into a class that declares its flags.
+"""Parses command lines in the syntax of Go's `flag` package into a class that declares the flags.
 
 `-name` and `--name` are the same. A value follows after `=` or as the next word; for booleans, only after `=`. Unlike
-in Go, a word that belongs to no flag is an error: there, `-cleanup true` silently drops all later flags.
+in Go, a word that belongs to no flag is an error: in Go, `-cleanup true` silently drops all later flags.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def split_arguments(declared_in: type[T], words: Sequence[str]) -> tuple[list[st
 def argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list[int]:
     """Return the positions of the words that are neither flags nor their values. All words after `--` count.
 
-    The `true` in `-cleanup true` is left with its flag, so that `parse` rejects it.
+    The `true` in `-cleanup true` is left with its flag, so that `parse_flags` rejects it.
     """
     kinds = {flag.name: flag.kind for flag in flags}
     positions: list[int] = []
@@ -76,32 +76,34 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, FlagValu
 
     If a flag is repeated, its last value applies; `FlagType.STRINGS` collects them all.
     """
-    known = {flag.name: flag for flag in flags}
-    given: dict[str, FlagValue] = {}
-    words, last = list(arguments), None
+    flags_by_name = {flag.name: flag for flag in flags}
+    values: dict[str, FlagValue] = {}
+    words = list(arguments)
+    last_flag = None
     while words:
         word = words.pop(0)
         if word == "--" and not words:
             break
         if word in {"-", "--"} or not word.startswith("-"):
-            raise _left_over(words[0] if word == "--" else word, last)
+            raise _left_over(words[0] if word == "--" else word, last_flag)
         name, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
             raise UsageError(f"bad flag syntax: {word}; write -name or -name=value")
-        last = flag = _known(known, name)
-        if not equals:  # the next word, whatever it looks like, but for a boolean
+        flag = _known(flags_by_name, name)
+        last_flag = flag
+        if not equals:  # except for booleans, the next word is the value, even if it starts with a dash
             if flag.kind is not FlagType.BOOL and not words:
                 raise UsageError(f"flag needs an argument: -{name}, write -{name}=… ({placeholder(flag)})")
             value = "true" if flag.kind is FlagType.BOOL else words.pop(0)
-        given[name] = _read(flag, value, given.get(name))
-    return given
+        values[name] = _read(flag, value, values.get(name))
+    return values
 
 
 def _known(known: dict[str, Flag], name: str) -> Flag:
     if name in known:
         return known[name]
-    near = difflib.get_close_matches(name, known, n=1)
-    hint = f", did you mean -{near[0]}?" if near else "; -help-all lists all flags"
+    similar_names = difflib.get_close_matches(name, known, n=1)
+    hint = f", did you mean -{similar_names[0]}?" if similar_names else "; -help-all lists all flags"
     raise UsageError(f"flag provided but not defined: -{name}{hint}")
 
 
@@ -109,8 +111,8 @@ def _read(flag: Flag, text: str, earlier: FlagValue | None) -> FlagValue:
     try:
         value = parse_value(flag, text)
     except ValueError as error:
-        what = "boolean value" if flag.kind is FlagType.BOOL else "value"
-        raise UsageError(f'invalid {what} "{text}" for flag -{flag.name}: {error}') from None
+        value_kind = "boolean value" if flag.kind is FlagType.BOOL else "value"
+        raise UsageError(f'invalid {value_kind} "{text}" for flag -{flag.name}: {error}') from None
     if isinstance(value, tuple) and isinstance(earlier, tuple):
         return earlier + value
     return value
@@ -129,9 +131,9 @@ def flag_lines(flags: Sequence[Flag]) -> str:
 
 def _line(flag: Flag) -> str:
     default = format_value(flag.kind, flag.default)
-    shown = f' (default "{default}")' if default not in {"", "false"} else ""
-    takes = "" if flag.kind is FlagType.BOOL else f" {placeholder(flag)}"
-    return f"  -{flag.name}{takes}\n\t{flag.help}{shown}\n"
+    default_text = f' (default "{default}")' if default not in {"", "false"} else ""
+    value_hint = "" if flag.kind is FlagType.BOOL else f" {placeholder(flag)}"
+    return f"  -{flag.name}{value_hint}\n\t{flag.help}{default_text}\n"
 
 
 def placeholder(flag: Flag) -> str:
@@ -158,8 +160,10 @@ def parse_value(flag: Flag, text: str) -> FlagValue:
 
 def _within_limits(flag: Flag, number: float) -> float:
     if (flag.low is not None and number < flag.low) or (flag.high is not None and number > flag.high):
-        low, high = (None if bound is None else format_value(flag.kind, bound) for bound in (flag.low, flag.high))
-        raise ValueError(f"must be {f'at least {low}' if high is None else f'between {low} and {high}'}")
+        low = None if flag.low is None else format_value(flag.kind, flag.low)
+        if flag.high is None:
+            raise ValueError(f"must be at least {low}")
+        raise ValueError(f"must be between {low} and {format_value(flag.kind, flag.high)}")
     return number
 
 

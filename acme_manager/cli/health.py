@@ -1,4 +1,4 @@
-"""`-health`: asks the running server whether it answers. Containers do so every few seconds, so this imports little."""
+"""`-health`: checks that the running server responds. Containers run it every few seconds, so it imports little."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls import any_server
 from acme_manager.net.tls_files import load_certificate_and_key
 
-_PATIENCE = 5.0  # seconds, for everything
+_PATIENCE = 5.0  # for the whole check
 _REQUEST = b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 _LONGEST_LINE = 1024
 _FINE = "HTTP/1.1 200"
@@ -23,21 +23,22 @@ _ASKS = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 
 
 def main() -> int:
-    """Do what `acme-manager-server -health` does."""
+    """Run `acme-manager-server -health` and return its exit code."""
     return check_health(INSTALLED_SERVER.read(Flags, "acme-manager-server", sys.argv[1:]))
 
 
 def check_health(flags: Flags) -> int:
-    """Print a sentence about the server that runs with these flags, and return the exit code."""
-    found = [f"unhealthy: no answer at {flags.listen_address} within {_PATIENCE:g} s"]
-    asking = Thread(target=lambda: found.append(_ask(flags)), daemon=True)
-    asking.start()
-    asking.join(_PATIENCE)
-    print(found[-1])
-    return 0 if found[-1].startswith("healthy") else 1
+    """Print the health of the server that runs with these flags, and return the exit code."""
+    results = [f"unhealthy: no answer at {flags.listen_address} within {_PATIENCE:g} s"]
+    probe_thread = Thread(target=lambda: results.append(_ask(flags)), daemon=True)
+    probe_thread.start()
+    probe_thread.join(_PATIENCE)
+    print(results[-1])
+    return 0 if results[-1].startswith("healthy") else 1
 
 
 def _ask(flags: Flags) -> str:
+    """Request /health, and return a message that starts with `healthy` or `unhealthy`."""
     try:
         host, port = parse_address(flags.listen_address)
         if not port:
@@ -46,7 +47,7 @@ def _ask(flags: Flags) -> str:
         if not flags.tls_cert_file:
             with socket.create_connection((host, port)) as stream:  # without a host, on any loopback address
                 status = _exchange(stream)
-        if not status.startswith(_FINE):  # config.yml, which takes time to read, may say that it has TLS
+        if not status.startswith(_FINE):  # config.yml may enable TLS, but is too slow to load here
             status = _securely(flags, host, port) or status
     except (ConfigInvalid, OSError, ValueError) as error:
         return f"unhealthy: {flags.listen_address}: {getattr(error, 'strerror', None) or error}"
@@ -58,26 +59,26 @@ def _ask(flags: Flags) -> str:
 
 
 def _securely(flags: Flags, host: str | None, port: int) -> str:
-    """Return the status with TLS; nothing if the server has none."""
-    context = any_server()  # it is ourselves, and learns nothing
+    """Return the HTTP status line received over TLS, or an empty string if the server doesn't use TLS."""
+    context = any_server()  # unverified: the peer is the local server, and no secret is sent
     if flags.tls_client_ca_file and flags.tls_cert_file:
         load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
-    with socket.create_connection((host, port)) as plain:
+    with socket.create_connection((host, port)) as tcp_socket:
         try:
-            secured = context.wrap_socket(plain)
+            tls_socket = context.wrap_socket(tcp_socket)
         except ssl.SSLError as error:
             if flags.tls_cert_file:
                 raise
             return "" if error.reason != _ASKS else _REFUSED
-        with secured:
+        with tls_socket:
             try:
-                return _exchange(secured) or (_REFUSED if flags.tls_client_ca_file else "")
-            except OSError as error:  # it has just proved that it has the key of its certificate
-                demanded = flags.tls_client_ca_file or getattr(error, "reason", "") == _ASKS
-                return _REFUSED if demanded else ""
+                return _exchange(tls_socket) or (_REFUSED if flags.tls_client_ca_file else "")
+            except OSError as error:  # the handshake proved that the server has its certificate's key
+                requires_client_cert = flags.tls_client_ca_file or getattr(error, "reason", "") == _ASKS
+                return _REFUSED if requires_client_cert else ""
 
 
 def _exchange(stream: socket.socket) -> str:
     stream.sendall(_REQUEST)
-    with stream.makefile("rb") as answer:
-        return answer.readline(_LONGEST_LINE).decode("latin-1").strip()
+    with stream.makefile("rb") as response:
+        return response.readline(_LONGEST_LINE).decode("latin-1").strip()

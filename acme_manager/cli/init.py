@@ -1,4 +1,4 @@
-"""`acme-manager-server init`: writes the files of a new installation, or changes what it is told to."""
+"""`acme-manager-server init`: writes the files of a new installation, or changes the settings that flags name."""
 
 from __future__ import annotations
 
@@ -92,52 +92,55 @@ def main(words: Sequence[str]) -> int:
 def _run(flags: InitFlags) -> int:
     places = flags.places
     places.require_writable()
-    files = Files(places, Questions(flags, Dialogue(given=environment(flags.variables))))
+    writer = Files(places, Questions(flags, Dialogue(given=environment(flags.variables))))
     if not places.config.exists():
         print(
             f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept "
             "the default answer shown in [brackets]."
         )
-        works = files.works(files.create(), new=True)
-        print(files.next_steps(runs=works and start_service(places, files.questions.dialogue, "yes" * flags.start)))
+        checks_passed = writer.works(writer.create(), new=True)
+        start_answer = "yes" if flags.start else ""
+        is_running = checks_passed and start_service(places, writer.questions.dialogue, start_answer)
+        print(writer.next_steps(runs=is_running))
     elif flags.tells or flags.storage or load(places.config, places.variables()).locked_out:
-        works = files.works(files.change())
+        checks_passed = writer.works(writer.change())
     else:
         print(
             f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init -help."
         )
         print(f"To rotate the admin API key: acme-manager-server api-key{places.flags}")
         return 0
-    return 0 if works else 1
+    return 0 if checks_passed else 1
 
 
 @attrs.frozen(eq=False, repr=False)
 class Files:
-    """The files of this host, and where their content comes from."""
+    """Creates or updates the server's configuration files on this host, from flags and interactive answers."""
 
     places: Places
     questions: Questions
     written: list[str] = attrs.field(factory=list, init=False)
 
     def create(self) -> str:
-        """Write the files of a new installation, and return the name of the CA."""
-        places, ask = self.places, self.questions
-        ask.issuer()  # which may be wrong
-        contact = ask.contact()
-        name, ca = self._ca({})
-        challenge, variables = ask.challenge(self.places.variables())
-        storage = ask.storage(places)
-        private_issuers = ask.private_ca(storage)
-        names = ask.names()
-        key, hashed = make_key()
+        """Write the files of a new installation, and return the issuer name."""
+        places = self.places
+        questions = self.questions
+        questions.issuer()  # rejects invalid -issuer and -ca flags before the first question
+        contact = questions.contact()
+        issuer_name, ca_settings = self._ca({})
+        challenge, variables = questions.challenge(self.places.variables())
+        storage = questions.storage(places)
+        private_issuers = questions.private_ca(storage)
+        names = questions.names()
+        api_key, key_hash = make_key()
         common = {
-            "api_keys": [{"hash": hashed, "purpose": contact["contact"]}],
+            "api_keys": [{"hash": key_hash, "purpose": contact["contact"]}],
             "ring_keys": [_new_secret()],
             "rootpath_certificate": str(places.state / "certificates"),
         }
         sections = (
             {"common": common},
-            {"issuer": {name: {**ca, **contact, **challenge}, **private_issuers}},
+            {"issuer": {issuer_name: {**ca_settings, **contact, **challenge}, **private_issuers}},
             {"storage": storage},
             {"tls": {"secret": _new_secret(), **({"names": list(names)} if names else {})}},
         )
@@ -145,29 +148,31 @@ class Files:
         if EMBEDDED in storage and not places.secret.exists():
             self._write(places.secret, f"{_new_secret()}\n".encode())
         header = _HEADER.format(manual=manual("reference/server-configuration.md"), path=quote(str(places.config)))
-        with self._handing_out(key):
+        with self._handing_out(api_key):
             self._write(places.config, "\n".join((header, *map(as_lines, sections))).encode())
             print(f"\nWritten: {', '.join(self.written)}")
         _explain_restriction(private_issuers)
-        return name
+        return issuer_name
 
     def change(self) -> str:
-        """Change what the flags say, and return the name of the CA that they are about."""
-        flags, path = self.questions.flags, self.places.config
+        """Change the settings that the flags name, and return the name of the affected issuer."""
+        flags = self.questions.flags
+        path = self.places.config
         if flags.storage:
             raise wrong_flag(
                 "-storage",
                 "init can't change existing storage. To migrate the data, see "
                 f"{manual('installation/embedded-storage.md')}",
             )
-        config = load(path, self.places.variables())  # what a server can't read is not changed
-        name, text = next(iter(config.issuers)), read_text(path)
-        before = text
+        config = load(path, self.places.variables())  # refuses to change a file that the server can't load
+        issuer_name = next(iter(config.issuers))
+        text = read_text(path)
+        original_text = text
         names = self.questions.names() if flags.names else ()
         if names and flags.check and not flags.challenge:
             require_leading_here(config, names)
         if flags.about_ca:
-            name, text, variables = self._with_ca(text)
+            issuer_name, text, variables = self._with_ca(text)
             self._add(variables)
         private_issuers = _missing_private_issuers(flags, config)
         for issuer, settings in private_issuers.items():
@@ -176,40 +181,55 @@ class Files:
             text = _with_tls(text, config)
         if names:
             text = with_value(text, ("tls", "names"), list(names))
-        key, hashed = make_key()
-        text = with_key(text, hashed, flags.contact or config.contact or "administrator") if config.locked_out else text
-        with self._handing_out(key) if config.locked_out else nullcontext():
-            if text != before:
+        api_key, key_hash = make_key()
+        key_purpose = flags.contact or config.contact or "administrator"
+        text = with_key(text, key_hash, key_purpose) if config.locked_out else text
+        with self._handing_out(api_key) if config.locked_out else nullcontext():
+            if text != original_text:
                 self._write(path, text.encode())
             print(f"Changed: {', '.join(self.written)}" if self.written else "Nothing had to be changed.")
         _explain_restriction(private_issuers)
-        if names and text != before:
+        if names and text != original_text:
             print(
                 "\nThe server reloads its configuration within 30 seconds, and orders a certificate for "
                 f"{', '.join(names)}."
             )
             print("If the order fails, the Overview page in the web UI shows why.")
-        if self.written and (others := other_members(config.common.ring_members)):
-            new = {"common": config.locked_out, "tls": flags.tls or names, "issuer": flags.about_ca or private_issuers}
-            sections = " and ".join(section for section, yes in new.items() if yes)
-            files = ", ".join(self.written) + f" ({sections})" * (text != before)  # which is written last
-            print(f"Copy the changes in {files} to the other nodes: {', '.join(others)}.")
-        return name
+        if self.written:
+            changed_by_section = {
+                "common": config.locked_out,
+                "tls": flags.tls or names,
+                "issuer": flags.about_ca or private_issuers,
+            }
+            sections = " and ".join(section for section, changed in changed_by_section.items() if changed)
+            self._print_copy_instructions(config, sections, config_changed=text != original_text)
+        return issuer_name
+
+    def _print_copy_instructions(self, config: Config, sections: str, *, config_changed: bool) -> None:
+        """Print which changed files must be copied to the other nodes, if the cluster has any."""
+        other_nodes = other_members(config.common.ring_members)
+        if not other_nodes:
+            return
+        files = ", ".join(self.written)
+        if config_changed:
+            files += f" ({sections})"  # config.yml is written last, so the sections follow its name
+        print(f"Copy the changes in {files} to the other nodes: {', '.join(other_nodes)}.")
 
     def _handing_out(self, key: str) -> AbstractContextManager[None]:
         return handing_out(key, "The administrator's API key", self.questions.flags.api_key_file)
 
     def _with_ca(self, text: str) -> tuple[str, str, dict[str, str]]:
-        """Return the name of the CA that the flags are about, the configuration with its settings, and variables."""
+        """Apply the issuer flags, and return the issuer name, the new configuration text and the new variables."""
         issuers = read_document(self.places.config, "config-path").content["issuer"]
-        acme = [name for name, one in issuers.items() if "role" not in (one or {})] or list(issuers)
-        name = self.questions.issuer() or (acme[0] if len(acme) == 1 else "")
+        acme_names = [name for name, issuer in issuers.items() if "role" not in (issuer or {})] or list(issuers)
+        name = self.questions.issuer() or (acme_names[0] if len(acme_names) == 1 else "")
         if not name:
-            raise wrong_flag("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme)}")
-        others = [one for one in issuers.values() if one]
-        usual = next(filter(None, ({key: one[key] for key in _CHALLENGE if one.get(key)} for one in others)), {})
-        usual["contact"] = next((one["contact"] for one in others if one.get("contact")), "")
-        settings, variables = self._settings(issuers.get(name) or {}, usual)
+            raise wrong_flag("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
+        configured_issuers = [issuer for issuer in issuers.values() if issuer]
+        challenges = ({key: issuer[key] for key in _CHALLENGE if issuer.get(key)} for issuer in configured_issuers)
+        inherited = next(filter(None, challenges), {})
+        inherited["contact"] = next((issuer["contact"] for issuer in configured_issuers if issuer.get("contact")), "")
+        settings, variables = self._settings(issuers.get(name) or {}, inherited)
         if name not in issuers:
             return name, with_value(text, ("issuer", name), settings), variables
         if settings.get("ca_dir_url", issuers[name]["ca_dir_url"]) != issuers[name]["ca_dir_url"]:
@@ -220,50 +240,56 @@ class Files:
         return name, text, variables
 
     def next_steps(self, *, runs: bool) -> str:
-        """Say what to do once the files are written, and perhaps the server runs."""
+        """Return the instructions that follow the setup. They depend on whether the server is already running."""
         config = load(self.places.config, self.places.variables())
         tls = config.tls
         return _NEXT.format(
             begin=_RUNS if runs else _START.format(start=self.places.start()),
             secret=_KEEP.format(path=self.places.secret) if config.embedded else "",
             flags=self.places.flags,
-            address=join_host_port(next((one for one in tls.names if not one.startswith("*")), own_address()), 8989),
+            address=join_host_port(next((name for name in tls.names if not name.startswith("*")), own_address()), 8989),
             warning=_UNTIL_ORDERED if tls.names else _SELF_MADE.format(flags=self.places.flags),
             pin=ServerIdentity(tls.secret).pin,
         )
 
     def _settings(self, old: Mapping[str, object], usual: Mapping[str, object]) -> tuple[Settings, dict[str, str]]:
-        """Return the settings of a CA that the flags are about, or all for a new one; and variables.
+        """Return the changed settings of an existing issuer, or all settings of a new issuer, and the new variables.
 
-        `usual` are those of another CA: its contact and its challenge do for a new one, too.
+        `inherited` has the contact and challenge of another issuer, which are the defaults for a new issuer.
         """
-        flags, ask = self.questions.flags, self.questions
-        settings, variables = Settings(), dict[str, str]()
+        flags = self.questions.flags
+        questions = self.questions
+        settings = Settings()
+        variables = dict[str, str]()
         if flags.ca or flags.ca_bundle or flags.eab_kid:
             settings |= self._ca(old)[1]
         if flags.contact or not (old or usual["contact"]):
-            settings |= ask.contact()
+            settings |= questions.contact()
         elif not old:
             settings["contact"] = usual["contact"]
         challenge = {key: usual[key] for key in _CHALLENGE if usual.get(key)}
         if challenge and not (old or flags.challenge):
             settings |= challenge
-            change = f"acme-manager-server init -issuer={ask.issuer()} -challenge=…{self.places.flags}"
+            change_command = f"acme-manager-server init -issuer={questions.issuer()} -challenge=…{self.places.flags}"
             print(
                 "The new issuer uses the same domain validation method as the existing issuer. "
-                f"To use another method, run: {change}"
+                f"To use another method, run: {change_command}"
             )
         elif flags.challenge or not old:
-            challenge, variables = ask.challenge(self.places.variables())
-            settings |= {other: "" for other in ("dns_challenge", "http_challenge") if old.get(other)} | challenge
+            challenge, variables = questions.challenge(self.places.variables())
+            settings |= {key: "" for key in ("dns_challenge", "http_challenge") if old.get(key)} | challenge
         elif flags.variables and old.get("dns_challenge"):
-            variables = ask.more_variables(str(old["dns_challenge"]), self.places.variables())
+            variables = questions.more_variables(str(old["dns_challenge"]), self.places.variables())
         return settings, variables
 
     def _ca(self, old: Mapping[str, object]) -> tuple[str, Settings]:
-        """Return the name and settings of a CA. The server may not read a file of its root that is elsewhere."""
+        """Ask for the CA, and return the issuer name and settings.
+
+        The CA bundle is copied to the configuration directory, because the server may be unable to read it elsewhere.
+        """
         name, settings = self.questions.ca(old)
-        if bundle := settings.get("ca_bundle"):
+        bundle = settings.get("ca_bundle")
+        if bundle:
             settings["ca_bundle"] = str(self.places.folder / f"{name}.pem")
             self._write(Path(settings["ca_bundle"]), Path(bundle).read_bytes())
         return name, settings
@@ -276,14 +302,15 @@ class Files:
         """Add variables to `.env`."""
         if not variables:
             return
-        before = read_text(self.places.env) if self.places.env.exists() else ""
+        existing_text = read_text(self.places.env) if self.places.env.exists() else ""
         lines = "".join(dotenv.assignment(name, value) for name, value in variables.items())
-        gap = "" if before[-1:] in {"", "\n"} else "\n"
-        self._write(self.places.env, f"{before}{gap}{lines}".encode())
+        separator = "" if existing_text[-1:] in {"", "\n"} else "\n"
+        self._write(self.places.env, f"{existing_text}{separator}{lines}".encode())
 
     def works(self, name: str, *, new: bool = False) -> bool:
-        """Check the files as a server would, then try storage and the DNS provider. Returns whether all works."""
-        config, flags = load(self.places.config, self.places.variables()), self.questions.flags
+        """Load the files as the server would, then test storage and the DNS provider. Return True if all tests pass."""
+        config = load(self.places.config, self.places.variables())
+        flags = self.questions.flags
         if not flags.check:
             return True
         try:
@@ -299,24 +326,24 @@ class Files:
                 print()
                 trio.run(check_provider, config, Flags(), f"{provider}:{domain}")
         except AcmeManagerError as error:
-            again = f"acme-manager-server init -issuer={name} -domain={domain}{self.places.flags}"
+            retry = f"acme-manager-server init -issuer={name} -domain={domain}{self.places.flags}"
             print(
-                f"\n{error}\nCheck the DNS provider's credentials and settings in {self.places.env}, then run: {again}"
+                f"\n{error}\nCheck the DNS provider's credentials and settings in {self.places.env}, then run: {retry}"
             )
             return False
         return True
 
     def _domain(self, config: Config, *, new: bool) -> str:
-        """Return the domain to try the DNS provider with, if there is one."""
+        """Return the domain for testing the DNS provider, or an empty string to skip the test."""
         flags = self.questions.flags
         if flags.domain or not (new or flags.challenge):
             return flags.domain
-        own = next((one for one in config.tls.names if any(map(str.isalpha, one))), "") if new else ""
-        return own.removeprefix("*.") or self.questions.domain()
+        server_name = next((name for name in config.tls.names if any(map(str.isalpha, name))), "") if new else ""
+        return server_name.removeprefix("*.") or self.questions.domain()
 
 
 def start_service(places: Places, ask: Dialogue, answer: str = "") -> bool:
-    """Start the server if it is a service here, and nobody is against it; return whether it runs."""
+    """Start the server's systemd service if it is installed and the user agrees. Return True if it was started."""
     if not places.has_service:
         return False
     default = "yes" if ask.at_terminal else "no"
@@ -328,7 +355,10 @@ def start_service(places: Places, ask: Dialogue, answer: str = "") -> bool:
 
 
 def _with_tls(text: str, config: Config) -> str:
-    """Return a configuration with a key for TLS. Raises ConfigInvalid if other nodes have one: all need the same."""
+    """Return the configuration text with a new TLS secret.
+
+    Raises ConfigInvalid if other nodes already use TLS, because all nodes need the same secret.
+    """
     if any(map(has_tls, other_members(config.common.ring_members))):
         raise wrong_setting(
             "tls",
@@ -352,14 +382,16 @@ def _missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[str, S
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
             f"instead: see {manual('certificates/private-ca.md')}",
         )
-    existing = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
+    role_names = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
     missing = {}
     for name, settings in flags.private_issuers.items():
         role = settings["role"]
         if name in config.issuers:
             continue
-        if role in existing and not flags.house_ca:
-            print(f"The private CA already has an issuer for {role}, named {existing[role]}. Use it instead of {name}.")
+        if role in role_names and not flags.house_ca:
+            print(
+                f"The private CA already has an issuer for {role}, named {role_names[role]}. Use it instead of {name}."
+            )
         else:
             missing[name] = settings
     return missing
@@ -380,17 +412,19 @@ def _new_secret() -> str:
 
 
 def require_leading_here(config: Config, names: Sequence[str]) -> None:
-    """Say what the CA will find at port 80 of the names, if it asks there. Raises ConfigInvalid for another server.
+    """Print what the CA will find on port 80 of each name, if the issuer uses the built-in HTTP-01 responder.
 
-    The server orders as soon as it knows the names, and what fails counts towards the CA's limits.
+    Raises ConfigInvalid if a name leads to another server. The server orders a certificate as soon as the names are
+    configured, and failed orders count towards the CA's rate limits.
     """
     issuer = config.issuers[config.tls.issuer or next(iter(config.issuers))]
     if issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN:
         return
-    lookup, wanted = Lookup(config.dns), list(map(parse_identifier, names))
-    for one in trio.run(look_at_addresses, lookup, wanted, HTTP01, None, leads_here):
-        if one.ok is False:
+    lookup = Lookup(config.dns)
+    identifiers = list(map(parse_identifier, names))
+    for result in trio.run(look_at_addresses, lookup, identifiers, HTTP01, None, leads_here):
+        if result.ok is False:
             raise wrong_flag(
-                "-names", f"{one.detail}. Nothing was changed: {one.remedy}, or skip this check with -check=false"
+                "-names", f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with -check=false"
             )
-        print(": ".join(filter(None, (one.detail, one.remedy))))
+        print(": ".join(filter(None, (result.detail, result.remedy))))

@@ -1,4 +1,4 @@
-"""What `init` takes from flags or asks, and the settings that follow. Each answer is checked before the next one."""
+"""The flags and questions of `init`, and the settings derived from them. Each answer is validated immediately."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ from acme_manager.setup.files import Places
 from acme_manager.storage.embedded.program import find_binary
 
 Settings = dict[str, Any]
-HTTP, EMBEDDED = "http-01", "embedded"
+HTTP = "http-01"
+EMBEDDED = "embedded"
 _NONE = {"no", "none", ""}
-_USUAL = {"RFC2136_TSIG_ALGORITHM": "hmac-sha256"}  # what BIND's tsig-keygen makes; without it, it is hmac-sha1
-_FEW = 9  # variables to ask for one by one
+_USUAL = {"RFC2136_TSIG_ALGORITHM": "hmac-sha256"}  # tsig-keygen's default; unset means hmac-sha1
+_FEW = 9  # with more variables, the user first selects which to set
 
 CAS = {
     "letsencrypt": "https://acme-v02.api.letsencrypt.org/directory",
@@ -48,12 +49,12 @@ _PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
 """The names of the private CA's issuers, by role (services/private_ca/builtin_ca.py)."""
 _HOUSE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with -house-ca
 WITH_BINDING = frozenset(CAS[name] for name in ("zerossl", "google", "sslcom", "actalis"))
-"""Those that require an external account binding, as far as is known without asking them."""
-_COMMON = frozenset({"acme", "api", "ca", "pki", "www"})  # parts of host names that say nothing
+"""The CAs known to require External Account Binding. Used when the CA is not contacted."""
+_COMMON = frozenset({"acme", "api", "ca", "pki", "www"})  # unsuitable as issuer names
 
 
 def read_ca(text: str) -> str:
-    """Read a known name or the URL of a directory, and return the URL. Raises ValueError."""
+    """Return the ACME directory URL for the name of a well-known CA, or for a URL. Raises ValueError."""
     if text.lower() in CAS:
         return CAS[text.lower()]
     if "/" not in text:
@@ -62,15 +63,15 @@ def read_ca(text: str) -> str:
 
 
 def name_for(url: str) -> str:
-    """Return a name for a CA in the configuration and in requests."""
-    known = next((name for name, one in CAS.items() if one == url), "")
+    """Return the default issuer name for a CA, as used in the configuration and in API requests."""
+    well_known_name = next((name for name, ca_url in CAS.items() if ca_url == url), "")
     labels = re.findall(r"[a-z][a-z0-9-]+", urlsplit(url).hostname or "")[:-1]
-    return known or next((label for label in labels if label not in _COMMON), "ca")
+    return well_known_name or next((label for label in labels if label not in _COMMON), "ca")
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class InitFlags(NewKeyFlags):
-    """What `init` takes instead of asking. Secrets come from the environment or `-variables`."""
+    """The flags of `init`, which replace its questions. Secrets come from the environment or `-variables`."""
 
     contact: str = flag("contact", "", "Contact email address for the account at the CA.")
     ca: str = flag("ca", "", f"ACME CA to use: {', '.join(CAS)}, or the URL of an ACME directory.")
@@ -126,7 +127,7 @@ class InitFlags(NewKeyFlags):
 
     @property
     def tells(self) -> bool:
-        """Whether any of them changes or tries something in an existing installation."""
+        """Whether any flag changes or tests an existing installation."""
         return self.about_ca or bool(self.names or self.tls or self.wants_private_ca)
 
     @property
@@ -145,19 +146,19 @@ class InitFlags(NewKeyFlags):
 
     @property
     def about_ca(self) -> bool:
-        """Whether any of them is about a CA."""
+        """Whether any flag concerns an issuer."""
         return any((self.contact, self.ca, self.ca_bundle, self.eab_kid, self.challenge, self.domain, self.variables))
 
 
 @attrs.frozen(eq=False, repr=False)
 class Questions:
-    """The questions. What the flags say is not asked."""
+    """Asks the questions of `init`, skipping each question that a flag answers."""
 
     flags: InitFlags
     dialogue: Dialogue
 
     def issuer(self) -> str:
-        """Return the name of the issuer that the flags are about; empty if they don't say. Raises ConfigInvalid."""
+        """Return the issuer name from -issuer or -ca, or an empty string if neither is set. Raises ConfigInvalid."""
         if self.flags.issuer:
             return checked("-issuer", _name, self.flags.issuer)
         return checked("-ca", lambda text: name_for(read_ca(text)), self.flags.ca) if self.flags.ca else ""
@@ -168,7 +169,7 @@ class Questions:
         return {"contact": self.dialogue.ask("-contact", question, _address, answer=self.flags.contact)}
 
     def ca(self, old: Mapping[str, Any]) -> tuple[str, Settings]:
-        """Ask for the CA, and return its name and settings. `old` are those that it has."""
+        """Ask for the CA, and return the issuer name and settings. `current` has the issuer's existing settings."""
         question = f"Which CA should issue your certificates? {', '.join(CAS)}, or the URL of an ACME directory"
         answer = self.flags.ca or old.get("ca_dir_url", "")
         issuer = self.dialogue.ask(
@@ -182,9 +183,10 @@ class Questions:
         return issuer.name, settings
 
     def _issuer(self, text: str, old: Mapping[str, Any]) -> IssuerConfig:
-        """Return the CA that is meant, once it has answered; with `eab` if it requires a binding."""
+        """Return the issuer for a CA, with `eab` set if it requires EAB. Contacts the CA unless -check=false is set."""
         url = read_ca(text)
-        bundle, name = self.flags.ca_bundle or old.get("ca_bundle", ""), self.flags.issuer or name_for(url)
+        bundle = self.flags.ca_bundle or old.get("ca_bundle", "")
+        name = self.flags.issuer or name_for(url)
         if url not in CAS.values() and self.dialogue.at_terminal and not old:
             bundle = bundle or prompt(
                 "-ca-bundle",
@@ -196,20 +198,20 @@ class Questions:
                 "-issuer", "Issuer name for this CA, used in API requests and in the web UI", _name, name
             )
         try:
-            trusted = readers.certificates(str(Path(bundle).absolute())) if bundle else None
+            trusted_bundle = readers.certificates(str(Path(bundle).absolute())) if bundle else None
         except ValueError as error:
             raise ValueError(f"the CA's root certificate (-ca-bundle={bundle}) {error}") from None
-        issuer = IssuerConfig(name=name, ca_dir_url=url, ca_bundle=trusted)
+        issuer = IssuerConfig(name=name, ca_dir_url=url, ca_bundle=trusted_bundle)
         if not self.flags.check:
             return attrs.evolve(issuer, eab=url in WITH_BINDING)
         try:
-            required = trio.run(needs_binding, issuer, self.dialogue.given)
-        except (IssuanceFailed, IssuerUnavailable) as error:  # these advise on a file that is yet to be written
-            said = str(error).replace(f" {IN_FILE}", "")
-            error.args = (said.replace("its ca_dir_url", "-ca").replace("ca_bundle", "-ca-bundle"),)
+            requires_eab = trio.run(needs_binding, issuer, self.dialogue.given)
+        except (IssuanceFailed, IssuerUnavailable) as error:  # name the flags: config.yml doesn't exist yet
+            message = str(error).replace(f" {IN_FILE}", "")
+            error.args = (message.replace("its ca_dir_url", "-ca").replace("ca_bundle", "-ca-bundle"),)
             raise
         print(f"The ACME directory {url} is reachable.")
-        return attrs.evolve(issuer, eab=required)
+        return attrs.evolve(issuer, eab=requires_eab)
 
     def _binding(self) -> Settings:
         question = "This CA requires External Account Binding (EAB). Enter the EAB key ID from the CA's portal"
@@ -220,21 +222,23 @@ class Questions:
         }
 
     def challenge(self, variables: Mapping[str, str]) -> tuple[Settings, dict[str, str]]:
-        """Ask for the challenge, and return it with further variables for it, besides those that are there."""
+        """Ask for the challenge type, and return its settings and the variables to add to `existing_variables`."""
         registry = all_providers()
         question = (
             "How should the CA validate your domains? http-01, or your DNS provider, such as cloudflare, ovh or rfc2136"
         )
-        given = self.dialogue.given
-        web = {name: value for name, value in variables_in(given).items() if name not in variables}
-        choice = self.dialogue.ask(
+        provided_variables = self.dialogue.given
+        proxy_variables = {
+            name: value for name, value in variables_in(provided_variables).items() if name not in variables
+        }
+        provider = self.dialogue.ask(
             "-challenge",
             question,
             lambda text: None if text == HTTP else ProviderChoice(text, registry),
             answer=self.flags.challenge,
             default=HTTP,
         )
-        if choice is None:
+        if provider is None:
             print(
                 "For HTTP-01, proxy /.well-known/acme-challenge/ on port 80 of each domain to this server's port 8989."
             )
@@ -242,65 +246,70 @@ class Questions:
                 "Configuration examples for nginx, Apache, HAProxy and Caddy are in "
                 f"{manual('certificates/http-01.md')}."
             )
-            return {"http_challenge": BUILTIN}, web
-        found = {name: value for name, value in choice.found_in(given).items() if name not in variables}
-        found |= self._complete(choice, {**variables, **found})
-        if choice.others() and not choice.found_in({**variables, **found}):
+            return {"http_challenge": BUILTIN}, proxy_variables
+        new_variables = {
+            name: value for name, value in provider.found_in(provided_variables).items() if name not in variables
+        }
+        new_variables |= self._complete(provider, {**variables, **new_variables})
+        if provider.others() and not provider.found_in({**variables, **new_variables}):
             print(
-                f"{choice.name} has no credentials yet. In .env, set the variables that your authentication method "
-                f"needs: {', '.join(choice.others())}"
+                f"{provider.name} has no credentials yet. In .env, set the variables that your authentication method "
+                f"needs: {', '.join(provider.others())}"
             )
-        return {"dns_challenge": choice.name}, web | found
+        return {"dns_challenge": provider.name}, proxy_variables | new_variables
 
     def more_variables(self, provider: str, present: Mapping[str, str]) -> dict[str, str]:
-        """Return those of -variables that a provider reads and that are not set yet, and name the others."""
-        found = ProviderChoice(provider, all_providers()).found_in(self.dialogue.given)
-        found = {name: value for name, value in found.items() if name not in os.environ}
-        if kept := [name for name, value in found.items() if present.get(name, value) != value]:
-            print(f"These variables are already set in .env, and were not changed: {', '.join(kept)}")
-        return {name: value for name, value in found.items() if name not in present}
+        """Return the provider's variables from -variables that are not set yet. Print the names of conflicting ones."""
+        provided_variables = ProviderChoice(provider, all_providers()).found_in(self.dialogue.given)
+        provided_variables = {name: value for name, value in provided_variables.items() if name not in os.environ}
+        conflicting = [name for name, value in provided_variables.items() if present.get(name, value) != value]
+        if conflicting:
+            print(f"These variables are already set in .env, and were not changed: {', '.join(conflicting)}")
+        return {name: value for name, value in provided_variables.items() if name not in present}
 
     def _complete(self, choice: ProviderChoice, environ: Mapping[str, str]) -> dict[str, str]:
-        """Ask for the variables that are missing, and if nothing was set before, for those chosen of the others."""
+        """Ask for the provider's missing variables. If none of its variables was set, also offer the optional ones."""
         answers: dict[str, str] = {}
-        others = [] if any(not one.startswith(_DNS) for one in choice.found_in(environ)) else choice.others()
+        optional_names = [] if any(not name.startswith(_DNS) for name in choice.found_in(environ)) else choice.others()
         while True:
             try:
                 choice.check({**environ, **answers})
             except ConfigInvalid as error:
-                answers |= {one.where: self._variable(one.where, one.message) for one in error.complaints}
+                answers |= {
+                    validation_error.where: self._variable(validation_error.where, validation_error.message)
+                    for validation_error in error.complaints
+                }
                 continue
-            if not others:
+            if not optional_names:
                 return {name: value for name, value in answers.items() if value}
-            answers |= {
-                name: self._variable(name, "") for name in self._choose([one for one in others if one not in answers])
-            }
-            others = []
+            selected_names = self._choose([name for name in optional_names if name not in answers])
+            answers |= {name: self._variable(name, "") for name in selected_names}
+            optional_names = []
 
     def _choose(self, names: Sequence[str]) -> Sequence[str]:
-        """Ask which variables to ask for, if there are many."""
+        """Return the variables to prompt for. If there are many, let the user select them."""
 
-        def read(text: str) -> list[str]:
+        def parse_selected_names(text: str) -> list[str]:
             chosen = text.replace(",", " ").split()
-            for one in chosen:
-                if one not in names:
-                    raise ValueError(f"{one} is not one of the listed variables{did_you_mean(one, names)}")
+            for name in chosen:
+                if name not in names:
+                    raise ValueError(f"{name} is not one of the listed variables{did_you_mean(name, names)}")
             return chosen
 
         if len(names) <= _FEW or not self.dialogue.at_terminal:
             return names
         question = f"Which of these variables do you need? {' '.join(names)} (separate with spaces; Enter: none)"
-        return prompt("variables", question, read, "")
+        return prompt("variables", question, parse_selected_names, "")
 
     def _variable(self, name: str, complaint: str) -> str:
-        """Ask for a variable of the DNS provider. Without a complaint about it, it may be left out."""
+        """Ask for a variable of the DNS provider. The variable is optional if `error_message` is empty."""
         if self.dialogue.at_terminal:
-            usual = _USUAL.get(name, "")
+            suggested_value = _USUAL.get(name, "")
             expected = complaint.partition("; it must be ")[2]
             meaning = f"is {expected}" if expected else complaint
-            if not meaning and not usual:
+            if not meaning and not suggested_value:
                 meaning = "(Enter: none)"
-            return prompt(name, f"{name} {meaning}".rstrip(), str, None if complaint else usual)
+            return prompt(name, f"{name} {meaning}".rstrip(), str, None if complaint else suggested_value)
         if complaint:
             raise wrong_flag(name, complaint)
         return ""
@@ -316,10 +325,10 @@ class Questions:
         return self.flags.private_issuers
 
     def storage(self, places: Places) -> Settings:
-        """Ask for the storage."""
+        """Ask for the storage backend, and return the `storage` section of the configuration."""
         question = "Where should certificates be stored? embedded (built in), or the URL of your Vault or OpenBao"
 
-        def read(text: str) -> str:
+        def parse_storage_choice(text: str) -> str:
             if text != EMBEDDED:
                 if "://" not in text:
                     raise ValueError(f"must be {EMBEDDED}, or a URL that begins with https://")
@@ -328,13 +337,13 @@ class Questions:
                 find_binary()
             return ""
 
-        url = self.dialogue.ask("-storage", question, read, answer=self.flags.storage, default=EMBEDDED)
+        url = self.dialogue.ask("-storage", question, parse_storage_choice, answer=self.flags.storage, default=EMBEDDED)
         if not url:
             return {EMBEDDED: {"path": str(places.storage), "secret_file": str(places.secret)}}
-        role = f"Role ID of the Vault AppRole, which needs the policy in {shipped('vault-policy.hcl')}"
+        role_question = f"Role ID of the Vault AppRole, which needs the policy in {shipped('vault-policy.hcl')}"
         vault = {
             "url": url,
-            "role_id": self.dialogue.ask("VAULT_ROLE_ID", role, str),
+            "role_id": self.dialogue.ask("VAULT_ROLE_ID", role_question, str),
             "secret_id": self.dialogue.ask("VAULT_SECRET_ID", "Secret ID of the Vault AppRole", str),
             "secret_engine": "secret",
             "certificate_prefix": "certificates",
@@ -343,19 +352,19 @@ class Questions:
         return {"vault": vault}
 
     def names(self) -> Sequence[str]:
-        """Ask under which names the server is reached; none is a good answer."""
+        """Ask for the DNS names of this server. The answer may be empty."""
         question = (
             "DNS name of this server, such as acme.example.com. The server orders its own TLS certificate for this name"
             " (Enter: none)"
         )
 
-        def read(text: str) -> Sequence[str]:
+        def parse_dns_names(text: str) -> Sequence[str]:
             return () if text.lower() in _NONE else read_names(text.replace(",", " ").split())
 
-        return self.dialogue.ask("-names", question, read, answer=self.flags.names, default="")
+        return self.dialogue.ask("-names", question, parse_dns_names, answer=self.flags.names, default="")
 
     def domain(self) -> str:
-        """Ask for a domain to try the DNS provider with; empty for none."""
+        """Ask for a domain for testing the DNS provider. An empty answer skips the test."""
         question = (
             "Domain for testing the DNS provider; a TXT record is created and deleted again (Enter: skip the test)"
         )
@@ -379,14 +388,14 @@ _DNS = "ACME_MANAGER_DNS_"
 
 @attrs.frozen
 class ProviderChoice:
-    """A provider, by its name in `dns_challenge`. Raises InvalidRequest if there is none of that name."""
+    """A DNS provider, selected by its `dns_challenge` name. Raises InvalidRequest if the name is unknown."""
 
     name: str
     registry: Registry
     _lookup: Lookup = attrs.field(factory=lambda: Lookup(DnsConfig()))
 
     def __attrs_post_init__(self) -> None:
-        with suppress(ConfigInvalid):  # it exists, and lacks its variables
+        with suppress(ConfigInvalid):  # the provider exists; only its variables are missing
             self.check({})
 
     def check(self, environ: Mapping[str, str]) -> None:
@@ -394,22 +403,26 @@ class ProviderChoice:
         self.registry.check(self.name, environ, self._lookup)
 
     def found_in(self, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables that are meant for the provider, or for our own look-ups."""
-        known = [variable for info in self._infos().values() for variable in info.own]
-        names = {*known, *(f"{one}_FILE" for one in known)}
+        """Return the variables in `environ` that configure the provider or ACME Manager's own DNS lookups."""
+        provider_variables = [variable for info in self._infos().values() for variable in info.own]
+        names = {*provider_variables, *(f"{variable}_FILE" for variable in provider_variables)}
         return {name: value for name, value in environ.items() if value and (name in names or name.startswith(_DNS))}
 
     def others(self) -> list[str]:
-        """Return the variables that may be needed although the provider does not say so; without times.
+        """Return the variables that may be needed although the provider doesn't require them, except timing settings.
 
-        The shipped providers say what they need. What others have beyond that differs from user to user.
+        Shipped providers declare all that they need. For other providers, the needed variables differ between users.
         """
         for source, info in self._infos().items():
-            plain = [one for one in info.own if one not in info.times and not one.endswith("_DNS_TIMEOUT")]
-            if plain:
-                return [] if source == "shipped" else plain
+            variables = [
+                variable
+                for variable in info.own
+                if variable not in info.times and not variable.endswith("_DNS_TIMEOUT")
+            ]
+            if variables:
+                return [] if source == "shipped" else variables
         return []
 
     def _infos(self) -> dict[str, ProviderInfo]:
-        infos = [(source.name, one) for source in self.registry.sources for one in source.providers()]
-        return {source: one for source, one in infos if one.name == self.name}
+        infos = [(source.name, info) for source in self.registry.sources for info in source.providers()]
+        return {source: info for source, info in infos if info.name == self.name}

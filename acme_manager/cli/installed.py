@@ -1,4 +1,4 @@
-"""Commands that nobody tells where the files are: they use those of their package, with the flags of its service."""
+"""Default paths for commands: without path flags, a command uses its package's files and its service's flags."""
 
 from __future__ import annotations
 
@@ -24,17 +24,21 @@ _ENV = ".env"
 
 @attrs.frozen
 class InstalledPackage:
-    """What a package has installed. `files` are its files by their flags, that of the configuration first.
+    """The default files and service flags of an installed package.
 
-    Who sets one of the flags or variables in `own` says something else, and is left alone.
+    `files` maps flag names to paths, with the configuration file first. If a flag or variable in `opt_out_settings` is
+    set, the user has chosen another setup, and the defaults don't apply.
     """
 
     files: Mapping[str, Path]
-    defaults: Path  # the service's variables, and among them its flags
+    defaults: Path  # the service's environment file, which includes its flags
     own: Collection[str] = ()
 
     def read(self, declared_in: type[T], program: str, given: Sequence[str]) -> T:
-        """Parse a command line, with the package's files. End the process if it can't be used, or the variables."""
+        """Parse a command line with the package's defaults.
+
+        Exit if the flags or the service's variables are invalid.
+        """
         try:
             words = self.words(given, os.environ)
         except (OSError, ValueError) as error:
@@ -43,23 +47,32 @@ class InstalledPackage:
         return read_or_exit(declared_in, program, words)
 
     def words(self, given: Sequence[str], environ: MutableMapping[str, str]) -> list[str]:
-        """Return a command line with the package's files, and add its variables to `environ`; or return it as it is.
+        """Return the command line with the package's defaults, if they apply, and add its variables to `environ`.
 
         Raises OSError and ValueError.
         """
-        (flag, config), *_ = self.files.items()
-        named = _values(given)
-        chosen = Path(named[flag]) if flag in named else config if not Path(config.name).exists() else None
-        if chosen != config or not _is_there(config) or any(one in named or environ.get(one) for one in self.own):
-            return [*_variables(named), *given]
+        (config_flag, package_config), *_ = self.files.items()
+        flag_values = _values(given)
+        if config_flag in flag_values:
+            uses_package_config = Path(flag_values[config_flag]) == package_config
+        else:
+            uses_package_config = not Path(
+                package_config.name
+            ).exists()  # a file in the working directory takes precedence
+        if (
+            not uses_package_config
+            or not _is_there(package_config)
+            or any(setting in flag_values or environ.get(setting) for setting in self.own)
+        ):
+            return [*_variables(flag_values), *given]
         variables = self._of_service(environ) if self.defaults.exists() else {}
         for name, value in variables.items():
             environ.setdefault(name, value)
-        files = [f"-{name}={file}" for name, file in self.files.items() if name not in named]
-        return [*split(variables.get(FLAGS, "")), *files, *given]
+        file_flags = [f"-{name}={file}" for name, file in self.files.items() if name not in flag_values]
+        return [*split(variables.get(FLAGS, "")), *file_flags, *given]
 
     def _of_service(self, environ: Mapping[str, str]) -> Mapping[str, str]:
-        """Return the service's variables. A command that systemd starts with them need not be able to read the file."""
+        """Return the service's variables. A command that systemd started with them may be unable to read their file."""
         try:
             return dotenv.read(self.defaults, literal=True)
         except (OSError, ValueError):
@@ -82,25 +95,25 @@ INSTALLED_CLIENT = InstalledPackage(
 
 
 def _variables(named: Mapping[str, str]) -> Iterator[str]:
-    """Yield the flag for the `.env` beside a server's configuration that was named, unless there is one here."""
+    """Yield the flag for the `.env` next to the named configuration, unless the working directory has a `.env`."""
     if "config-path" in named and "env-config-path" not in named and not Path(_ENV).exists():
-        beside = Path(named["config-path"]).with_name(_ENV)
-        if os.access(beside, os.R_OK):
-            yield f"-env-config-path={beside}"
+        env_file = Path(named["config-path"]).with_name(_ENV)
+        if os.access(env_file, os.R_OK):
+            yield f"-env-config-path={env_file}"
 
 
 def _values(given: Sequence[str]) -> dict[str, str]:
-    """Return what follows each flag: after `=`, or as the next word."""
-    found = {}
-    for word, following in zip_longest(given, given[1:], fillvalue=""):
+    """Return the raw value of each flag by name: the text after `=`, or else the next word."""
+    values = {}
+    for word, next_word in zip_longest(given, given[1:], fillvalue=""):
         name, equals, value = word.lstrip("-").partition("=")
         if word.startswith("-"):
-            found[name] = value if equals else following
-    return found
+            values[name] = value if equals else next_word
+    return values
 
 
 def _is_there(file: Path) -> bool:
-    """Return whether a file exists. Who may not look is to hear that, and not that there is none."""
+    """Return True if a file exists or access is denied, so that the user sees the permission error later."""
     try:
         file.stat()
     except PermissionError:

@@ -1,4 +1,4 @@
-"""`acme-manager-server invite ADDRESS…`: encrypts what further nodes need, and prints the commands that fetch it."""
+"""`acme-manager-server invite ADDRESS…`: stores an encrypted bundle for new nodes and prints their join commands."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _MEMBERS = "ring_members"
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class InviteFlags(InstallationFlags):
-    """The flags of `invite`. What the server's own flags say is read from the server."""
+    """The flags of `invite`. The values of the server's own flags are read from the running server."""
 
     server: str = flag("server", f"127.0.0.1:{PORT}", "Address of the server running on this node: host:port or URL.")
 
@@ -54,50 +54,52 @@ def _run(flags: InviteFlags, addresses: list[str]) -> int:
     config = load(places.config, dotenv.overlay(os.environ, places.variables()), allow_unverified_plugins=True)
     members = OtherNode(flags.server).members()
     question = "Addresses at which the cluster can reach the new nodes, separated by spaces"
-    present = [one.address for one in members]
+    member_addresses = [member.address for member in members]
 
-    def read(text: str) -> list[str]:
-        found = _addresses(text)
-        if known := [one for one in found if one in present]:
-            raise ValueError(f"{', '.join(known)} is already in the cluster")
-        return found
+    def parse_new_addresses(text: str) -> list[str]:
+        parsed_addresses = _addresses(text)
+        duplicates = [address for address in parsed_addresses if address in member_addresses]
+        if duplicates:
+            raise ValueError(f"{', '.join(duplicates)} is already in the cluster")
+        return parsed_addresses
 
-    new = Dialogue().ask("ADDRESS", question, read, answer=" ".join(addresses))
-    text = before = read_text(places.config)
-    for address in dict.fromkeys([*present, *new]):
+    new_addresses = Dialogue().ask("ADDRESS", question, parse_new_addresses, answer=" ".join(addresses))
+    config_text = original_text = read_text(places.config)
+    for address in dict.fromkeys([*member_addresses, *new_addresses]):
         if address not in config.common.ring_members:
-            text = with_item(text, ("common", _MEMBERS), address)
-    bundle = msgspec.json.encode(replace(Bundle.pack(places), config=text.encode()))
-    codes = {address: InvitationCode.new() for address in new}
-    expires = trio.run(_leave, config, codes, bundle)
-    if text != before:
-        write(places.config, text.encode())
-    url = next((one.url for one in members if one.leader), members[0].url)
+            config_text = with_item(config_text, ("common", _MEMBERS), address)
+    bundle = msgspec.json.encode(replace(Bundle.pack(places), config=config_text.encode()))
+    codes = {address: InvitationCode.new() for address in new_addresses}
+    expires_at = trio.run(_leave, config, codes, bundle)
+    if config_text != original_text:
+        write(places.config, config_text.encode())
+    url = next((member.url for member in members if member.leader), members[0].url)
     for address, code in codes.items():
         host = parse_seed(address).host
-        print(f"\nRun this on {host} before {expires.astimezone():%H:%M}:\n\n    acme-manager-server join {url}\n")
+        print(f"\nRun this on {host} before {expires_at.astimezone():%H:%M}:\n\n    acme-manager-server join {url}\n")
         print(f"The command asks for this one-time code:\n\n    {code.text}")
-    others = other_members(present)
-    if text != before and others:
-        print(f"\nCopy common.ring_members from {places.config} to the other nodes: {', '.join(others)}.")
+    other_nodes = other_members(member_addresses)
+    if config_text != original_text and other_nodes:
+        print(f"\nCopy common.ring_members from {places.config} to the other nodes: {', '.join(other_nodes)}.")
     return 0
 
 
 def _addresses(text: str) -> list[str]:
-    """Read addresses. Names are looked up, so that each node finds its own address in the list."""
-    found = []
+    """Parse node addresses and resolve host names, so that each node finds its own IP address in the list."""
+    addresses = []
     for seed in map(parse_seed, text.replace(",", " ").split()):
         try:
             address = seed.host if seed.lookup is SeedLookup.LITERAL else socket.gethostbyname(seed.host)
         except OSError:
             raise ValueError(f"{seed.host} can't be resolved in DNS: use its IP address instead") from None
-        found.append(str(Seed(SeedLookup.LITERAL, address, seed.port)))
-    return found
+        addresses.append(str(Seed(SeedLookup.LITERAL, address, seed.port)))
+    return addresses
 
 
 async def _leave(config: Config, codes: dict[str, InvitationCode], bundle: bytes) -> datetime:
-    """Store the bundle once for each code, and return when the last of them expires."""
-    prefix, command = config.vault.certificate_prefix, HostCommand("invite", "ring.invite", " ".join(codes))
+    """Store the bundle, encrypted once for each code, and return the expiry time of the last invitation."""
+    prefix = config.vault.certificate_prefix
+    command = HostCommand("invite", "ring.invite", " ".join(codes))
     async with open_vault(config.vault, CollectorRegistry()) as storage, noted(config.vault, command):
         invitations = Invitations(storage=storage, clock=SystemClock(), prefix=prefix)
         return [await invitations.leave(code.id, code.seal(bundle), node=node) for node, code in codes.items()][-1]

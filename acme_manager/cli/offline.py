@@ -1,6 +1,6 @@
-"""Commands that do one thing and then end: `-cleanup.dry-run`, `-account.rollover` and `-notifications.test`.
+"""One-shot commands: `-cleanup.dry-run`, `-account.rollover` and `-notifications.test`.
 
-Each imports what it needs alone: together, that is a good part of the server.
+Each command imports its own dependencies lazily, because together they are a large part of the server.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from acme_manager.storage.keys import ACCOUNT
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import ending_after
 
-_LIMIT = 120.0  # seconds
+_LIMIT = 120.0
 
 
 async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
-    """Print the decisions and their totals. Raises StorageUnavailable, StorageDenied.
+    """Print what a cleanup would do, and the totals. Raises StorageUnavailable, StorageDenied.
 
-    Needs storage, but not the ring. Without the ring it is unknown what earlier cycles have revoked, what
-    hosts use, and which certificates are being worked on.
+    Needs storage, but not the cluster. The dry run therefore doesn't know which certificates were revoked by earlier
+    cycles, are used by hosts, or are being processed.
     """
     from acme_manager.domain.cleanup import CleanupAction, Decision
     from acme_manager.services.certificates.cleanup import CleanupReport, Secret, StorageSurvey, line_of, rules_of
 
     totals = CleanupReport(limit=0)
 
-    async def found(secret: Secret, decisions: list[Decision]) -> None:
+    async def print_cleanup_decisions(secret: Secret, decisions: list[Decision]) -> None:
         await totals.found(secret, decisions)
         for decision in decisions:
             if decision.action is not CleanupAction.KEEP or flags.log_level == "debug":
@@ -49,9 +49,9 @@ async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
             certificate_prefix=config.vault.certificate_prefix,
             token_prefix=config.vault.token_prefix,
         )
-        await survey.look(found)
-    sums = ", ".join(f"{number} to {action}" for action, number in totals.totals.items())
-    print(f"{sums}. Nothing has been changed.")
+        await survey.look(print_cleanup_decisions)
+    summary = ", ".join(f"{number} to {action}" for action, number in totals.totals.items())
+    print(f"{summary}. Nothing has been changed.")
     if totals.totals[CleanupAction.REVOKE]:
         print(
             "The real cleanup may revoke fewer certificates than this dry run shows: it skips certificates that are "
@@ -60,21 +60,23 @@ async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
 
 
 async def roll_over(config: Config, flags: Flags, name: str) -> None:
-    """Roll the account key over; this also completes an interrupted roll-over.
+    """Roll over an issuer's ACME account key, or complete an interrupted rollover.
 
-    Raises ConfigInvalid if the issuer is not configured, and what the CA's client raises.
+    Raises ConfigInvalid if the issuer is not configured, and the errors of the ACME client.
     """
     from acme_manager.issuance.account_store import AccountPlace
     from acme_manager.issuance.issuer import open_issuer
 
-    if name not in (known := [one.name for one in config.issuers.values() if one.type == ACME]):
-        raise wrong_flag("-account.rollover", f"must be an ACME issuer, not '{name}'{did_you_mean(name, known)}")
-    registry, command = CollectorRegistry(), HostCommand(f"-account.rollover={name}", "issuer.roll_over", name)
-    slow = IssuerUnavailable(
+    acme_names = [configured.name for configured in config.issuers.values() if configured.type == ACME]
+    if name not in acme_names:
+        raise wrong_flag("-account.rollover", f"must be an ACME issuer, not '{name}'{did_you_mean(name, acme_names)}")
+    registry = CollectorRegistry()
+    command = HostCommand(f"-account.rollover={name}", "issuer.roll_over", name)
+    timeout_error = IssuerUnavailable(
         f"account key rotation at issuer '{name}' timed out after {_LIMIT:g} s; run the command again to complete "
         "the rotation"
     )
-    with ending_after(_LIMIT, slow):
+    with ending_after(_LIMIT, timeout_error):
         async with (
             open_storage(config, flags, registry) as storage,
             open_issuer(
@@ -92,7 +94,7 @@ async def roll_over(config: Config, flags: Flags, name: str) -> None:
 
 
 async def send_test(config: Config, flags: Flags, name: str) -> None:
-    """Send a receiver a test message, and print that it was accepted. Raises NotFound, MessageFailed, ConfigInvalid."""
+    """Send a test notification to a receiver and print the result. Raises NotFound, MessageFailed, ConfigInvalid."""
     from acme_manager.dns.credentials import Secrets
     from acme_manager.notifiers.send import MessageFailed
     from acme_manager.services.notifications.notifier import Notifier
@@ -101,13 +103,17 @@ async def send_test(config: Config, flags: Flags, name: str) -> None:
     registry = CollectorRegistry()
     storage = None
     async with AsyncExitStack() as stack:
-        stored = (value for one in config.common.notifications for value in (one.to, one.signing_secret))
-        if any(str(value).startswith("vault:") for value in stored):
+        secret_settings = (
+            value for receiver in config.common.notifications for value in (receiver.to, receiver.signing_secret)
+        )
+        if any(str(value).startswith("vault:") for value in secret_settings):
             storage = await stack.enter_async_context(open_storage(config, flags, registry))
         attempt = await Notifier(registry, Settings(config), Secrets(storage), SystemClock()).test(name, "This command")
     if attempt.error:
         raise MessageFailed(f"the test notification for '{name}' was not sent: {attempt.error}")
-    said = f"the test notification for '{name}' was accepted" + (f", but: {attempt.warning}" if attempt.warning else "")
+    message = f"the test notification for '{name}' was accepted" + (
+        f", but: {attempt.warning}" if attempt.warning else ""
+    )
     if not attempt.everybody:
-        raise MessageFailed(said)
-    print(said)
+        raise MessageFailed(message)
+    print(message)

@@ -1,4 +1,4 @@
-"""Commands that talk to people: questions at a terminal, and errors as sentences."""
+"""Helpers for interactive commands: terminal prompts and plain-text error output."""
 
 from __future__ import annotations
 
@@ -28,28 +28,31 @@ _HARMLESS = re.compile(r"TSIG_KEY$|(?<!SECRET)_(ID|URL|ENDPOINT|FILE|PATH|ALGORI
 
 
 def is_secret(variable: str) -> bool:
-    """Return whether the value of a variable should not be seen while it is typed, going by its name."""
+    """Return True if a variable's name suggests a secret, whose value must not be echoed while it is typed."""
     return bool(_SECRET.search(variable)) and not _HARMLESS.search(variable)
 
 
 @attrs.frozen(kw_only=True)
 class Dialogue:
-    """Asks for what the command line lacks. `given` are variables with answers, mostly secrets.
+    """Prompts for the settings that the command line lacks.
 
-    Without a terminal, a missing answer is an error that names the flag or the variable.
+    `variables` provides answers in advance, mostly secrets. Without a terminal, a missing answer is an error that names
+    the flag or the variable.
     """
 
     given: Mapping[str, str] = attrs.field(factory=dict, repr=False)
-    at_terminal: bool = attrs.field(factory=lambda: sys.stdin.isatty())  # noqa: PLW0108 the one of that moment
+    at_terminal: bool = attrs.field(factory=lambda: sys.stdin.isatty())  # noqa: PLW0108 sys.stdin may be replaced
 
     def ask(
         self, name: str, question: str, read: Callable[[str], T], *, answer: str = "", default: str | None = None
     ) -> T:
-        """Return the answer, as `read` understands it. `name` is a flag, or the variable of a secret.
+        """Return a setting from its flag, a variable, a prompt or the default, converted by `parse`.
 
-        `answer` is the flag's value. Without a `default`, an answer is needed.
+        `name` is the flag, or the variable of a secret. `answer` is the flag's value. Without a `default`, an answer is
+        required.
         """
-        if answer := answer or self.given.get(name, ""):
+        answer = answer or self.given.get(name, "")
+        if answer:
             return checked(name, read, answer)
         if self.at_terminal:
             return prompt(name, question, read, default)
@@ -59,11 +62,17 @@ class Dialogue:
 
 
 def prompt(name: str, question: str, read: Callable[[str], T], default: str | None = None) -> T:
-    """Ask at a terminal until `read` accepts the answer. The answer to a question about a secret does not show."""
-    hint = "(not shown) " if is_secret(name) else f"[{default}] " if default else ""
+    """Prompt on the terminal until `parse` accepts the answer. Secrets are not echoed."""
+    if is_secret(name):
+        hint = "(not shown) "
+    elif default:
+        hint = f"[{default}] "
+    else:
+        hint = ""
+    read_line = getpass if is_secret(name) else input
     print(f"\n{question}")
     while True:
-        text = (getpass if is_secret(name) else input)(f"{hint}> ").strip()
+        text = read_line(f"{hint}> ").strip()
         try:
             if not text and default is None:
                 raise ValueError("an answer is required")
@@ -73,14 +82,14 @@ def prompt(name: str, question: str, read: Callable[[str], T], default: str | No
 
 
 def yes_or_no(text: str) -> bool:
-    """Read the answer to a question that has no other. Raises ValueError."""
+    """Return True for yes and False for no. Raises ValueError for any other answer."""
     if text.lower() not in {"y", "yes", "n", "no"}:
         raise ValueError("must be yes or no")
     return text.lower()[0] == "y"
 
 
 def checked(name: str, read: Callable[[str], T], answer: str) -> T:
-    """Return what `read` makes of an answer. Raises ConfigInvalid, which names the flag or the variable."""
+    """Return `parse(value)`. If that fails, raise ConfigInvalid with the name of the flag or variable."""
     try:
         return read(answer)
     except (ValueError, OSError, Rejected) as error:
@@ -88,7 +97,7 @@ def checked(name: str, read: Callable[[str], T], answer: str) -> T:
 
 
 def talk(work: Callable[[], int]) -> int:
-    """Do a command's work, and return its exit code. What goes wrong is said in a sentence."""
+    """Run a command and return its exit code. Print expected errors as plain text on stderr."""
     logs.configure("error", "logfmt", sys.stderr.buffer)
     try:
         return work()
@@ -96,38 +105,41 @@ def talk(work: Callable[[], int]) -> int:
         print("\nStopped.", file=sys.stderr)
         return INTERRUPTED
     except (AcmeManagerError, OSError, BaseExceptionGroup) as error:
-        found = leaves(error)
-        if not all(isinstance(leaf, AcmeManagerError | OSError) for leaf in found):
+        errors = leaves(error)
+        if not all(isinstance(leaf, AcmeManagerError | OSError) for leaf in errors):
             raise
-        for leaf in found:
-            several: Sequence[object] = leaf.complaints if isinstance(leaf, InvalidRequest) else [leaf]
+        for leaf in errors:
+            messages: Sequence[object] = leaf.complaints if isinstance(leaf, InvalidRequest) else [leaf]
             if isinstance(leaf, ConfigInvalid):
-                several = [leaf.lines]
+                messages = [leaf.lines]
             if isinstance(leaf, OSError) and leaf.filename:
-                several = [f"{leaf.filename}: {leaf.strerror}"]
-            print(*map(str, several), sep="\n", file=sys.stderr)
+                messages = [f"{leaf.filename}: {leaf.strerror}"]
+            print(*map(str, messages), sep="\n", file=sys.stderr)
         return 1
 
 
 def environment(file: str) -> dict[str, str]:
-    """Return the variables of the process, and those of a file; `-` is standard input. Raises ConfigInvalid."""
+    """Return the process environment, overridden by the variables in `file`.
+
+    The file `-` is standard input. Raises ConfigInvalid.
+    """
     if not file:
         return dict(os.environ)
     try:
-        found = dotenv.parse(sys.stdin.read()) if file == "-" else dotenv.read(Path(file))
-        return {**os.environ, **found}
+        file_variables = dotenv.parse(sys.stdin.read()) if file == "-" else dotenv.read(Path(file))
+        return {**os.environ, **file_variables}
     except (OSError, ValueError) as error:
         raise wrong_flag("-variables", f"{file}: {error}") from None
 
 
 def beside(file: Path) -> TextIO:
-    """Return where to say something about a file that has just been written: not in it, if that is our output."""
+    """Return the stream for messages about an output file: stderr if the file is stdout, otherwise stdout."""
     return sys.stderr if str(file) in {"/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"} else sys.stdout
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class NewKeyFlags(InstallationFlags):
-    """Those of a command that also makes an API key."""
+    """The flags of commands that create an API key."""
 
     api_key_file: str = flag(
         "api-key-file",
@@ -138,22 +150,23 @@ class NewKeyFlags(InstallationFlags):
 
 @contextmanager
 def handing_out(key: str, whose: str, file: str) -> Iterator[None]:
-    """Show a key once the block has made it valid. Or write it to a file, which has to be possible before.
+    """Print an API key, or write it to `key_file`, after the block has made the key valid.
 
-    The log of whoever runs a command often has its output: that of cloud-init, for instance.
+    The file is opened before the block runs, so that an unwritable file can't lose the key. A file keeps the key out of
+    logs that capture a command's output, such as the log of cloud-init.
     """
     path = Path(file)
     if not file:
         yield
         print(f"\n{whose} follows. Save it, because it is shown only now:\n\n    {key}")
-    elif file.startswith("/dev/") or (path.exists() and not path.is_file()):  # directly: the key is on no disk then
-        with path.open("a") as opened:
+    elif file.startswith("/dev/") or (path.exists() and not path.is_file()):  # device or pipe: the key stays off disk
+        with path.open("a") as stream:
             yield
-            opened.write(f"{key}\n")
+            stream.write(f"{key}\n")
     else:
-        with replacement(path) as written:
-            written.write(f"{key}\n".encode())
-            written.flush()
-            os.fsync(written.fileno())
+        with replacement(path) as output:
+            output.write(f"{key}\n".encode())
+            output.flush()
+            os.fsync(output.fileno())
             yield
         print(f"\n{whose} is in {file}.")

@@ -1,7 +1,7 @@
-"""`acme-manager-server`: reads the command line and the configuration, then runs a node, or a command.
+"""`acme-manager-server`: reads the command line and the configuration, then runs a node or a command.
 
-Exit codes: 0 after a graceful shutdown, 1 if something went wrong, 2 if the command line can't be used, 130 if
-interrupted before the node handles signals; for systemd, 78 if a file of the configuration can't be used.
+Exit codes: 0 after a graceful shutdown, 1 after an error, 2 for an invalid command line, 130 if interrupted before the
+node handles signals. Under systemd, an invalid configuration file exits with 78.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ from acme_manager.util.files import unreadable
 from acme_manager.util.systemd import Systemd
 
 PROGRAM = SERVER.name
-_FILES = 65_536  # that may be open, as in our systemd unit: each agent has a connection, and shells allow 1,024
-_LONGEST_BOOT = 120  # seconds until the network is there
+_FILES = 65_536  # as in the systemd unit: each agent has a connection, and shells allow 1,024
+_LONGEST_BOOT = 120
 _THRESHOLDS = 10_000, 3
-"""So many unfreed objects have the youngest generation collected, and so many of those collections the next one.
+"""Garbage collector thresholds: allocations per generation 0 collection, and those per generation 1 collection.
 
-Python's 700 are too few for a busy server. With its 10, one pass could go through 100,000 objects while all else waits.
+Python's default of 700 is too low for a busy server. With the default of 10, one pass could scan 100,000 objects while
+everything else waits.
 """
 _MODULE_COMMANDS = frozenset({"init", "invite", "join", "api-key", "storage"})
 """Commands that parse their flags themselves, each in a module of that name, with `_` for `-`."""
@@ -52,7 +53,7 @@ _ASKED = {
     "notifications_test": ("offline", "send_test"),
     "cleanup_dry_run": ("offline", "show_cleanup"),
 }
-"""Flags that ask for one thing, which needs the configuration: the module and the function that does it."""
+"""The module and function that handle each flag that runs a one-shot command with the configuration."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -68,27 +69,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if flags.version or command == "version":
         print(version_block(PROGRAM), end="")
         return 0
-    prints = bool(command) or flags.config_check or _prints(flags)
-    is_service = not (prints or flags.health or flags.account_rollover)
+    prints_result = bool(command) or flags.config_check or _prints(flags)
+    is_service = not (prints_result or flags.health or flags.account_rollover)
     if not is_service:
         flags = INSTALLED_SERVER.read(Flags, PROGRAM, words)
     if flags.health:
         return check_health(flags)
-    stream = sys.stderr.buffer if prints else sys.stdout.buffer
-    sentences = wants_sentences(flags.log_format, stream)
-    logs.configure(flags.log_level, flags.log_format, stream, sentences=sentences and not is_service)
+    stream = sys.stderr.buffer if prints_result else sys.stdout.buffer
+    plain_text = wants_sentences(flags.log_format, stream)
+    logs.configure(flags.log_level, flags.log_format, stream, sentences=plain_text and not is_service)
     try:
         return _run(flags, command, *files)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
-        return report(structlog.get_logger(__name__), error, sentences=sentences)
+        return report(structlog.get_logger(__name__), error, sentences=plain_text)
 
 
 def _allow_files() -> None:
-    """Raise the limit of open files to `_FILES`, or as far as we may."""
+    """Raise the soft limit of open files to `_MAX_OPEN_FILES`, or to the hard limit if that is lower."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
-    if soft != resource.RLIM_INFINITY and soft < most:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    new_limit = _FILES if hard == resource.RLIM_INFINITY else min(hard, _FILES)
+    if soft != resource.RLIM_INFINITY and soft < new_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
 
 
 def _run(flags: Flags, command: str, file: str = "") -> int:
@@ -121,17 +122,18 @@ def _run(flags: Flags, command: str, file: str = "") -> int:
                 "plugin has no checksum and runs unverified; add its checksum to common.plugins", plugin=plugin.name
             )
     act_as_server(config, for_good=not (flags.account_rollover or _prints(flags)))
-    if asked := next((one for one in _ASKED if getattr(flags, one)), ""):
-        module, function = _ASKED[asked]
-        work = getattr(import_module(f"acme_manager.cli.{module}"), function)
-        trio.run(work, config, flags, getattr(flags, asked))
+    one_shot_flag = next((name for name in _ASKED if getattr(flags, name)), "")
+    if one_shot_flag:
+        module, function = _ASKED[one_shot_flag]
+        handler = getattr(import_module(f"acme_manager.cli.{module}"), function)
+        trio.run(handler, config, flags, getattr(flags, one_shot_flag))
         return 0
     _allow_files()
-    gc.disable()  # scanning modules for garbage would take a tenth of the time until we listen
+    gc.disable()  # garbage collection during imports would take a tenth of the startup time
     from acme_manager.app import serve
 
     flags = _with_network(flags, config.common.ring_members)
-    gc.freeze()  # the modules, or the collector would scan them all again and again
+    gc.freeze()  # exclude the imported modules from all later collections
     gc.set_threshold(*_THRESHOLDS)
     gc.enable()
     trio.run(serve, config, flags)
@@ -139,15 +141,15 @@ def _run(flags: Flags, command: str, file: str = "") -> int:
 
 
 def _with_network(flags: Flags, members: Sequence[str]) -> Flags:
-    """Return the flags with the addresses of this host and the others, once it has one.
+    """Wait until this host has an IP address, and return the flags with its address and the other nodes' addresses.
 
-    The ring keeps the address that it begins with, and systemd may start us before the network is there.
+    A node keeps the address that it starts with, and systemd may start the server before the network is up.
     """
     from acme_manager.ring.settings import lacks_network, with_members
 
-    found = with_members(flags, members)
+    resolved_flags = with_members(flags, members)
     for second in range(_LONGEST_BOOT):
-        if not lacks_network(found):
+        if not lacks_network(resolved_flags):
             break
         if not second:
             structlog.get_logger(__name__).warning(
@@ -156,28 +158,29 @@ def _with_network(flags: Flags, members: Sequence[str]) -> Flags:
             )
         Systemd().starting("waiting for the network: this host has no address yet")
         time.sleep(1)
-        found = with_members(flags, members)
-    return found
+        resolved_flags = with_members(flags, members)
+    return resolved_flags
 
 
 def _prints(flags: Flags) -> bool:
     """Return whether standard output is for a command's result, so that the log must go elsewhere."""
-    return bool(flags.dns_list or flags.dns_show or any(getattr(flags, one) for one in _ASKED if one != _ROLL_OVER))
+    return bool(flags.dns_list or flags.dns_show or any(getattr(flags, name) for name in _ASKED if name != _ROLL_OVER))
 
 
 def _environ(flags: Flags, process: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of `.env`, overridden by the process's own; none from a file that can't be read."""
-    log, path = structlog.get_logger(__name__), flags.env_config_path
+    """Return the variables of `.env`, overridden by the process environment. An unreadable file is ignored."""
+    log = structlog.get_logger(__name__)
+    path = flags.env_config_path
     try:
         return dotenv.overlay(process, dotenv.read(Path(path)))
     except FileNotFoundError:
         log.debug("environment file not found", path=path)
     except (OSError, dotenv.DotenvInvalid) as error:
-        why = unreadable(error) if isinstance(error, OSError) else str(error)
+        reason = unreadable(error) if isinstance(error, OSError) else str(error)
         log.error(
             "environment file ignored, none of its variables are set; fix the file and restart the server",
             path=path,
-            err=why,
+            err=reason,
         )
     return dotenv.overlay(process, None)
 
@@ -187,9 +190,9 @@ def _say_warning(complaint: Complaint) -> None:
 
 
 def _check(flags: Flags, process: Mapping[str, str]) -> int:
-    """`-config-check`: print all errors and objections, one per line, for people and for scripts.
+    """Run `-config-check`: print all errors and configuration warnings, one per line, and return the exit code.
 
-    A DNS provider that does not exist is an objection: other issuers may work without it.
+    An unknown DNS provider is only a configuration warning, because other issuers may work without it.
     """
     try:
         config = Sources.of(flags, process).read()
@@ -201,19 +204,20 @@ def _check(flags: Flags, process: Mapping[str, str]) -> int:
         from acme_manager.services.runtime.storage_node import place_of
         from acme_manager.storage.embedded.program import find_binary
 
-        networked = with_members(flags, config.common.ring_members)
-        ring_settings(config, networked)
-        if config.embedded and not flags.config_check_lenient:  # a reload changes neither place nor program
-            trio.run(place_of, config.embedded, networked)
+        resolved_flags = with_members(flags, config.common.ring_members)
+        ring_settings(config, resolved_flags)
+        if config.embedded and not flags.config_check_lenient:  # a reload changes neither address nor binary
+            trio.run(place_of, config.embedded, resolved_flags)
             try:
                 find_binary()
             except EmbeddedStorageUnusable as error:  # the file may be for another host
                 _say_warning(Complaint("storage.embedded", str(error)))
         Tls(flags, config.tls)
         document = read_document(Path(flags.config_path), "config-path")
-        missing = [*unavailable(config, _say_warning)]
-        act_as_server(config)  # programs must not get root's rights
-        complaints = (*config.objections, *(document.complaint(*one) for one in (*missing, *trio.run(broken, config))))
+        missing_providers = [*unavailable(config, _say_warning)]
+        act_as_server(config)  # plugins must not run as root
+        plugin_problems = (*missing_providers, *trio.run(broken, config))
+        problems = (*config.objections, *(document.complaint(*problem) for problem in plugin_problems))
     except ConfigInvalid as error:
         if flags.config_check_lenient and may_be_hidden(error, process):
             return 0
@@ -222,10 +226,10 @@ def _check(flags: Flags, process: Mapping[str, str]) -> int:
     for warning in filter(None, (*config.exposed, config.locked_out)):
         _say_warning(warning)
     if flags.config_check_lenient:
-        for complaint in complaints:
-            _say_warning(complaint)
-    elif complaints:
-        print("\n".join(map(str, complaints)))
+        for problem in problems:
+            _say_warning(problem)
+    elif problems:
+        print("\n".join(map(str, problems)))
         return 1
     if is_exposed(config.tls, flags):
         _say_warning(Complaint("tls", f"is missing: {EXPOSED}. To enable TLS: {REMEDY}"))

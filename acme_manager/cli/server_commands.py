@@ -9,14 +9,14 @@ _NODE_FLAGS = (*_FILE_FLAGS, "ring.instance-addr", "ring.instance-port", "ring.j
 
 
 def _storage_command(name: str, summary: str, details: str, argument: str = "", example: str = "") -> Command:
-    count = 1 if argument else 0
+    argument_count = 1 if argument else 0
     return Command(
         name=name,
         summary=summary,
         details=details,
         arguments=argument,
-        min_arguments=count,
-        max_arguments=count,
+        min_arguments=argument_count,
+        max_arguments=argument_count,
         examples=(example,),
         shown_flags=_NODE_FLAGS,
         manual_page="certificates/private-ca.md" if name.startswith("ca-") else "installation/embedded-storage.md",

@@ -1,6 +1,7 @@
-"""Commands that root starts act as the server's user, so that the server can use all that they write.
+"""Switches commands that root starts to the server's user, so that the server can use the files that they write.
 
-Files that people name on the command line are theirs, and used with their rights: `as_invoker`.
+Files named on the command line belong to the invoking user, and are accessed with that user's privileges: see
+`use_invoker_privileges`.
 """
 
 from __future__ import annotations
@@ -24,48 +25,50 @@ _ROOT = 0
 
 
 def act_as_server(config: Config, *, for_good: bool = False) -> None:
-    """Take the rights of whoever owns what the server writes, if root has started this process.
+    """Switch to the user who owns the server's files, if this process runs as root.
 
-    Programs that it starts never get root's rights back; this process only if not `for_good`.
+    Child processes can never regain root privileges. This process can, unless `permanently` is set.
     """
     if os.geteuid() != _ROOT:
         return
     owner = _owner(config, certain=for_good)
-    user, group = owner.st_uid, owner.st_gid
-    if user == _ROOT:
+    uid = owner.st_uid
+    gid = owner.st_gid
+    if uid == _ROOT:
         return
     try:
-        with suppress(KeyError):  # in a container, there may only be the number
-            group = pwd.getpwuid(user).pw_gid
-        os.initgroups(user_name(user), group)
-        os.setresgid(group, group, group if for_good else _ROOT)
-        os.setresuid(user, user, user if for_good else _ROOT)
-    except PermissionError:  # root without its usual rights, as in some containers
+        with suppress(KeyError):  # in a container, the UID may have no passwd entry
+            gid = pwd.getpwuid(uid).pw_gid
+        os.initgroups(user_name(uid), gid)
+        os.setresgid(gid, gid, gid if for_good else _ROOT)
+        os.setresuid(uid, uid, uid if for_good else _ROOT)
+    except PermissionError:  # root without its usual capabilities, as in some containers
         return
     log = _log.info if for_good else _log.debug  # the output of a command should not begin with this line
-    log("started as root; switched to the server's user", user=user_name(user))
+    log("started as root; switched to the server's user", user=user_name(uid))
 
 
 def _owner(config: Config, *, certain: bool) -> os.stat_result:
-    """Return the state of what the server has written, or else of the folder in which it will.
+    """Return the file status of the server's data, or else of the directory in which the data will be created.
 
-    If that has to be `certain`, only what it has written counts: then it can work as that user.
+    With `existing_only`, only existing data counts, because it proves that the server can run as its owner.
     """
-    storage = config.embedded.path if config.embedded else None
-    for folder in filter(None, (storage, config.common.rootpath_account)):
-        written = next((one for one in (folder / "data" / "complete", folder) if one.exists()), None)
-        if written is not None:
-            return written.stat()
+    storage_path = config.embedded.path if config.embedded else None
+    for folder in filter(None, (storage_path, config.common.rootpath_account)):
+        existing_path = next((path for path in (folder / "data" / "complete", folder) if path.exists()), None)
+        if existing_path is not None:
+            return existing_path.stat()
         if not certain:
-            return next(one for one in folder.parents if one.exists()).stat()
+            return next(parent for parent in folder.parents if parent.exists()).stat()
     return Path("/").stat()
 
 
 @contextmanager
 def as_invoker() -> Iterator[None]:
-    """Use the rights of whoever has started this command while the block runs, which must not wait for anything."""
-    user, group = os.geteuid(), os.getegid()
-    if _ROOT not in os.getresuid() or user == _ROOT:
+    """Run the block with the privileges of the user who started the command. The block must not await anything."""
+    uid = os.geteuid()
+    gid = os.getegid()
+    if _ROOT not in os.getresuid() or uid == _ROOT:
         yield
         return
     os.seteuid(_ROOT)
@@ -73,24 +76,24 @@ def as_invoker() -> Iterator[None]:
     try:
         yield
     finally:
-        os.setegid(group)
-        os.seteuid(user)
+        os.setegid(gid)
+        os.seteuid(uid)
 
 
 def open_named(file: Path) -> BinaryIO:
-    """Open a file to read it more than once that people have named: what comes through a pipe is kept."""
+    """Open a file that the user named, for repeated reading. Data from a pipe is copied to a temporary file."""
     with as_invoker():
-        opened = file.open("rb")
-    if opened.seekable():
-        return opened
-    with opened:
-        kept = tempfile.TemporaryFile()  # noqa: SIM115
-        shutil.copyfileobj(opened, kept)
-        kept.seek(0)
-        return cast("BinaryIO", kept)
+        source = file.open("rb")
+    if source.seekable():
+        return source
+    with source:
+        seekable_copy = tempfile.TemporaryFile()  # noqa: SIM115
+        shutil.copyfileobj(source, seekable_copy)
+        seekable_copy.seek(0)
+        return cast("BinaryIO", seekable_copy)
 
 
 def in_folder(file: Path, name: str) -> Path:
-    """Return a path for a new file that people have named: in a folder, it has this name."""
+    """Return the output path that the user named, with `default_name` appended if the path is a directory."""
     with as_invoker():
         return file / name if file.is_dir() else file

@@ -1,4 +1,4 @@
-"""The start of both programs. What doesn't need the rest of the program is done without importing it."""
+"""Entry points of both programs. Version and health requests are handled without importing the whole program."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from importlib import import_module
 _STDOUT = 1
 _HEALTH = frozenset({"-health", "--health"})
 _HELP = frozenset({"help", "h", "help-all"})
-INTERRUPTED = 130  # what a shell reports for a program that SIGINT has ended
+INTERRUPTED = 130  # the exit code that a shell reports after SIGINT
 
 
 def server() -> int:
@@ -26,27 +26,27 @@ def client() -> int:
 
 def _start(name: str, module: str) -> int:
     if sys.getfilesystemencoding() != "utf-8":
-        # Neither output nor file names could have the names of certificates. Python chooses this once, at its start.
-        os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 ourselves
-    code = 0
+        # Certificate names in output and file names need UTF-8. Python selects the encoding only at startup.
+        os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 restarts this program
+    exit_code = 0
     try:
         if sys.argv[1:] in (["version"], ["-version"], ["--version"]):
             print(import_module("acme_manager.build").version_block(f"acme-manager-{name}"), end="")
         elif name == "server" and _is_health_check(sys.argv[1:]):
-            code = int(import_module("acme_manager.cli.health").main())
+            exit_code = int(import_module("acme_manager.cli.health").main())
         else:
-            gc.disable()  # scanning modules for garbage again and again would take a sixth of the agent's start
+            gc.disable()  # garbage collection during imports would take a sixth of the agent's startup time
             import_plainly()
             program = import_module(module)
             gc.freeze()
             gc.enable()
-            code = int(program.main())
-    except KeyboardInterrupt:  # while it was being imported
+            exit_code = int(program.main())
+    except KeyboardInterrupt:  # during the imports
         return INTERRUPTED
-    except BrokenPipeError:  # whoever reads the version or the help has seen enough
+    except BrokenPipeError:  # the reader of the version or help text closed the pipe
         pass
-    reader_is_gone()  # so that Python does not complain when it writes the rest
-    return code
+    reader_is_gone()  # otherwise Python reports an error when it flushes stdout at exit
+    return exit_code
 
 
 def _is_health_check(words: list[str]) -> bool:
@@ -54,21 +54,21 @@ def _is_health_check(words: list[str]) -> bool:
 
 
 def reader_is_gone() -> bool:
-    """Return whether nobody reads our output any more, as after `| head`. Then the rest of it is dropped."""
-    output = select.poll()
-    output.register(_STDOUT, 0)
-    if not output.poll(0):
+    """Redirect stdout to /dev/null and return True if its reader has closed the pipe, as after `| head`."""
+    poller = select.poll()
+    poller.register(_STDOUT, 0)
+    if not poller.poll(0):
         return False
     os.dup2(os.open(os.devnull, os.O_WRONLY), _STDOUT)
     return True
 
 
 def import_plainly() -> None:
-    """Import libraries as if others were not installed, which they would load for what we don't use.
+    """Import structlog and httpx without the optional dependencies that this program doesn't use.
 
-    structlog colours tracebacks with Rich, and httpx has a command line of its own, made with Click.
+    If they are installed, structlog loads Rich to colour tracebacks, and httpx loads Click for its own command line.
     """
-    for library, unused in (("structlog", "rich"), ("httpx", "click")):
-        sys.modules[unused] = None  # type: ignore[assignment]
+    for library, unused_dependency in (("structlog", "rich"), ("httpx", "click")):
+        sys.modules[unused_dependency] = None  # type: ignore[assignment]
         import_module(library)
-        del sys.modules[unused]
+        del sys.modules[unused_dependency]

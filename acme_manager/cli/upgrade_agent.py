@@ -1,4 +1,4 @@
-"""`acme-manager-client upgrade`: installs the server's package of the agent, if that is newer.
+"""`acme-manager-client upgrade`: installs the agent package that the server offers, if it is newer.
 
 The server's upgrade script does the work, so that agents from before this command can be upgraded in the same way. The
 script contains the package's checksum, and is only accepted from a server that has been verified by TLS.
@@ -53,8 +53,8 @@ async def fetch_script(runner: Runner) -> str:
     for url in map(urlsplit, access.urls):
         if url.scheme != "https" and not is_loopback(url.hostname or ""):
             raise UpgradeRefused(f"upgrade refused without TLS: use https:// for {url.hostname} in the server URL")
-    async with runner.manager(common) as manager:
-        return await manager.upgrade_script()
+    async with runner.manager(common) as server_client:
+        return await server_client.upgrade_script()
 
 
 def _script_flags(flags: ClientFlags) -> list[str]:

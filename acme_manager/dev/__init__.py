@@ -1,5 +1,5 @@
-"""Development mode (`-dev`): our own storage, CA and DNS server around the same server that runs in production.
+"""Development mode (`-dev`): runs the production server with its own storage, CA and DNS server.
 
-`run.serve_dev` nests the parts; each has its own module. The rest of the program does not know about this mode: it
-writes a configuration, loads it like any other, and passes it to `app.serve`.
+`run.run_dev_server` starts the parts. The rest of the program does not know about this mode: the mode writes a
+configuration, loads it like any other, and passes it to the normal server.
 """

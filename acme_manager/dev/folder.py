@@ -1,4 +1,4 @@
-"""What a development server has of this machine: its data folder, with what it remembers, and ports."""
+"""The local resources of a development server: its data folder, its saved state and its ports."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _NEW_DISK = "lost+found"
 
 
 class DevFailed(AcmeManagerError):
-    """Development mode can't start or continue; the message is for the person at the terminal."""
+    """Development mode can't start or continue. The message is meant for the user."""
 
 
 def _secret() -> str:
@@ -35,7 +35,7 @@ def _secret() -> str:
 
 @attrs.frozen(kw_only=True)
 class DevState:
-    """What one run passes on to the next. Ports are 0 before the first run; they are preferences, not guarantees."""
+    """The secrets and ports that are saved between runs. Ports are preferences, and are 0 before the first run."""
 
     role_id: str = attrs.field(factory=_secret, repr=False)
     secret_id: str = attrs.field(factory=_secret, repr=False)
@@ -44,7 +44,7 @@ class DevState:
     tsig_secret: str = attrs.field(factory=lambda: base64.b64encode(secrets.token_bytes(32)).decode(), repr=False)
     api_key: str = attrs.field(factory=_secret, repr=False)
     bearer: str = attrs.field(default="", repr=False)  # the API token; empty before the first one
-    acme_bearer: str = attrs.field(default="", repr=False)  # the token behind the ACME key, likewise
+    acme_bearer: str = attrs.field(default="", repr=False)  # the token with the EAB credentials; empty at first
     openbao_port: int = 0
     dns_port: int = 0
     api_port: int = 0
@@ -52,18 +52,18 @@ class DevState:
 
 
 class Folder(msgspec.Struct, frozen=True):
-    """An open folder."""
+    """The locked data folder of a development server."""
 
     path: Path
-    kept: bool
+    kept: bool  # False for a temporary folder, which is deleted at the end
 
     unseal_key = Inside("unseal.key")  # the 32 random bytes that OpenBao unseals itself with
     storage = Inside("storage")  # embedded storage
-    former_data = Inside("openbao")  # OpenBao's database, as earlier releases have left it
+    former_data = Inside("openbao")  # OpenBao's database from earlier releases
     accounts = Inside("accounts")  # `common.rootpath_account`
     certificates = Inside("certificates")  # `common.rootpath_certificate`
-    server_config = Inside("config.yml")  # the server's, for this run
-    root_certificate = Inside("root.pem")  # the CA's, for clients that should trust it
+    server_config = Inside("config.yml")  # the server's configuration for this run
+    root_certificate = Inside("root.pem")  # the CA's root, for clients that should trust it
 
     def load(self) -> DevState:
         """Return the state of the last run, or new secrets. Raises DevFailed."""
@@ -83,9 +83,9 @@ class Folder(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def open_folder(wanted: str) -> AsyncIterator[Folder]:
-    """Claim the folder given by `-dev.data`; if none is given, create a temporary one and delete it at the end.
+    """Lock the folder given by `-dev.data`. If none is given, create a temporary folder and delete it at the end.
 
-    Raises DevFailed if the folder can't be used, or if another server still uses it after eight seconds.
+    Raises DevModeFailed if the folder can't be used, or if another server still uses it after eight seconds.
     """
     path = _make(wanted)
     async with AsyncExitStack() as stack:
@@ -104,12 +104,12 @@ def _make(wanted: str) -> Path:
     path = Path(wanted).expanduser().absolute()
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        present = {one.name for one in path.iterdir()}
+        file_names = {child.name for child in path.iterdir()}
     except OSError as error:
         raise DevFailed(
             f"-dev.data: {path} can't be used as a folder: {error.strerror}; specify a folder that you can write to"
         ) from error
-    if present - {_NEW_DISK} and not present & {_LOCK, _STATE}:  # a copy may lack one of them
+    if file_names - {_NEW_DISK} and not file_names & {_LOCK, _STATE}:  # a copied folder may lack either file
         raise DevFailed(f"-dev.data: {path} contains other files; specify a new or empty folder")
     return path
 
@@ -118,9 +118,9 @@ HOST = "127.0.0.1"
 
 
 def free_port(wished: int = 0) -> int:
-    """Return the TCP port `wished` if it is free, otherwise one that the kernel picks.
+    """Return `preferred_port` if it is free, otherwise a TCP port that the kernel picks.
 
-    Another program may take it before it is bound, so callers must be ready to ask again.
+    Another program may take the port before it is bound, so callers must be ready to retry.
     """
     with kept_port(wished) as port:
         return port
@@ -128,14 +128,14 @@ def free_port(wished: int = 0) -> int:
 
 @contextmanager
 def kept_port(wished: int = 0) -> Iterator[int]:
-    """Yield such a port, which the kernel gives to nobody while the block runs. Our own listeners can still bind it."""
+    """Yield a free TCP port that the kernel won't assign during the block. The server's listeners can still bind it."""
     for port in (wished, 0):
-        with socket.socket() as keeper:
-            keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as all our listeners do
+        with socket.socket() as reservation:
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as all our listeners do
             try:
-                keeper.bind((HOST, port))
+                reservation.bind((HOST, port))
             except OSError:
                 continue
-            yield int(keeper.getsockname()[1])
+            yield int(reservation.getsockname()[1])
             return
     raise OSError(f"no port on {HOST} is free")

@@ -1,4 +1,4 @@
-"""Development mode from start to end: name server, OpenBao, then the server, each inside the one it needs."""
+"""Runs development mode: starts the DNS server, OpenBao and the ACME Manager server, in order of dependency."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ _log = structlog.get_logger(__name__)
 
 TSIG_KEY = "acme-manager-dev"
 TSIG_ALGORITHM = "hmac-sha256"
-# Variables that the user has set for other servers are not meant for this one.
+# Variables with these prefixes were set for other servers, and must not affect the development server.
 _FOREIGN = ("RFC2136_", "DNSUPDATE_", "ACME_MANAGER_", "VAULT_", "BAO_", "LEGO_")
 
 
 async def serve_dev(flags: Flags) -> None:
-    """Run a development server until a signal ends it.
+    """Run a development server until a signal stops it.
 
-    Raises DevFailed and EmbeddedStorageFailed if a part does not start, and whatever `app.serve` raises.
+    Raises DevModeFailed and EmbeddedStorageFailed if a part does not start, and the errors of the server itself.
     """
     if flags.log_level == Flags().log_level:  # a line for every request would bury the important output
         logs.configure("warn", flags.log_format)
@@ -86,65 +86,71 @@ async def serve_dev(flags: Flags) -> None:
 
 @asynccontextmanager
 async def _ended_by_signals() -> AsyncIterator[None]:
-    """Leave the block, cleaning up, when a signal arrives, even before the server handles signals."""
+    """Cancel the block on SIGTERM or SIGINT, so that cleanup runs even before the server handles signals."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with background() as nursery:
 
-            async def watch() -> None:
-                async for number in signals:
-                    nursery.cancel_scope.cancel(reason=signal.Signals(number).name)
+            async def cancel_on_signal() -> None:
+                async for signal_number in signals:
+                    nursery.cancel_scope.cancel(reason=signal.Signals(signal_number).name)
 
-            nursery.start_soon(watch)
+            nursery.start_soon(cancel_on_signal)
             yield
 
 
 async def _serve(config: Config, flags: Flags, folder: Folder, state: DevState, openbao: OpenBao) -> None:
     if flags.listen_address == Flags().listen_address:
         flags = attrs.evolve(flags, listen_address=f"{HOST}:{state.api_port}")
-    # A ring of one that no other node should join: on loopback, on any port, with the ID that its data remembers.
+    # A single-node cluster that no other node should join: on loopback, on any port, with the ID stored in its data.
     flags = attrs.evolve(flags, ring_instance_id="dev", ring_instance_addr=HOST, ring_instance_port=0)
     flags = attrs.evolve(flags, config_path=str(folder.server_config))
     send, receive = trio.open_memory_channel[Running](1)
 
-    async def welcome() -> None:
+    async def print_welcome_when_started() -> None:
         running = await receive.receive()
         async with background(partial(_welcome, running, flags, folder, state, openbao)):
-            await running.stopping.wait()  # from then on, requests fail
+            await running.stopping.wait()  # requests fail once the server is stopping
 
-    async with background(welcome):
+    async with background(print_welcome_when_started):
         # The environment was generated above, so there is no file with variables to look for.
         sources = Sources(config_path=folder.server_config, env_path=None, process=config.environ)
         await serve(config, flags, sources=sources, started=send.send_nowait)
 
 
 def _own_tls(flags: Flags) -> ssl.SSLContext:
-    """Return the context for requests to this server, which may have a certificate that no CA has signed."""
-    shown = b""
+    """Return the TLS context for requests to this server, whose certificate may be self-signed."""
+    server_certificate_der = b""
     if flags.tls_cert_file:
-        shown = leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0].public_bytes(Encoding.DER)
-    return peer_context(of_files(flags, TlsConfig()), shown)
+        server_certificate_der = leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0].public_bytes(
+            Encoding.DER
+        )
+    return peer_context(of_files(flags, TlsConfig()), server_certificate_der)
 
 
 async def _welcome(running: Running, flags: Flags, folder: Folder, state: DevState, openbao: OpenBao) -> None:
+    """Create the API tokens, print the banner, and issue the first certificate if the flags ask for it."""
     url = running.urls[0].rstrip("/")
     # Everything is on the loopback address, which a proxy from the environment can't reach.
     async with ApiClient(base_url=url, verify=_own_tls(flags), timeout=_TIMEOUT, trust_env=False) as api:
-        await api.call("GET", "/ready", {}, {200})  # it answers requests before it has read the contents of its storage
+        await api.call("GET", "/ready", {}, {200})  # the server accepts requests before it has loaded its storage
         bearer = await api.token(state.api_key, state.bearer)
-        limited = await api.token(state.api_key, state.acme_bearer, domains=["example.test", "*.example.test"])
-        state = attrs.evolve(state, bearer=bearer, acme_bearer=limited, api_port=urlsplit(url).port or 0)
+        acme_bearer = await api.token(state.api_key, state.acme_bearer, domains=["example.test", "*.example.test"])
+        state = attrs.evolve(state, bearer=bearer, acme_bearer=acme_bearer, api_port=urlsplit(url).port or 0)
         folder.save(state)
-        say(banner(url, state, openbao, await api.acme_key(limited), folder))
+        say(banner(url, state, openbao, await api.acme_key(acme_bearer), folder))
         domain = flags.dev_first_certificate
         if domain:
             say(f"First certificate (-dev.first-certificate={domain}):")
             try:
-                with Trail(domain, sys.stdout) as shown, running.services.progress.watched_by(shown.see):
-                    answer = await api.certificate(domain, bearer)
+                with (
+                    Trail(domain, sys.stdout) as progress_printer,
+                    running.services.progress.watched_by(progress_printer.see),
+                ):
+                    response = await api.certificate(domain, bearer)
             except DevFailed as error:
                 say(f"The first certificate was not issued: {error}")
             else:
-                say(describe(answer["cert"]))
+                say(describe(response["cert"]))
         say("Press Ctrl-C to stop the server.")
 
 
@@ -179,7 +185,7 @@ def config_of(folder: Folder, state: DevState, openbao: OpenBao) -> dict[str, An
 
 
 def _added_issuers(folder: Folder) -> dict[str, Any]:
-    """Return those that somebody has added to the file to try other CAs. If it can't be read, it is kept aside."""
+    """Return the issuers that the user added to config.yml to try other CAs. An invalid file is moved aside."""
     try:
         issuers = dict(yaml.safe_load(folder.server_config.read_text())["issuer"])
         return {name: settings for name, settings in issuers.items() if name != ISSUER}
@@ -197,9 +203,9 @@ def _added_issuers(folder: Folder) -> dict[str, Any]:
 
 
 def environ_of(process: Mapping[str, str], state: DevState, nameserver: tuple[str, int]) -> dict[str, str]:
-    """Return the environment for that file: the process's own, with our name server as the only one."""
+    """Return the process environment, changed so that the development DNS server is the only name server."""
     address = f"{nameserver[0]}:{nameserver[1]}"
-    ours = {
+    dns_variables = {
         "RFC2136_NAMESERVER": address,
         "RFC2136_TSIG_KEY": TSIG_KEY,
         "RFC2136_TSIG_SECRET": state.tsig_secret,
@@ -207,13 +213,13 @@ def environ_of(process: Mapping[str, str], state: DevState, nameserver: tuple[st
         "ACME_MANAGER_DNS_RESOLVERS": address,
         "ACME_MANAGER_DNS_AUTHORITATIVE_PORT": str(nameserver[1]),
     }
-    return {name: value for name, value in process.items() if not name.startswith(_FOREIGN)} | ours
+    return {name: value for name, value in process.items() if not name.startswith(_FOREIGN)} | dns_variables
 
 
 _SAMPLE = "www.example.test"
 _OWNER = "dev"
-_TIMEOUT = 60.0  # seconds for one answer, including issuance
-_READY = 60.0  # for the server to become ready, and to lead: it is ready before
+_TIMEOUT = 60.0  # includes issuance
+_READY = 60.0  # for the server to become ready, and then the leader
 _AGAIN = 0.05
 
 
@@ -225,14 +231,16 @@ def say(text: str) -> None:
 def banner(url: str, state: DevState, openbao: OpenBao, acme: Mapping[str, str], folder: Folder) -> str:
     """Return the text to print once the server is ready; its curl commands work as printed.
 
-    `acme` is the ACME key of a token for example.test, with the directory to use it at.
+    `eab_credentials` belong to a token for example.test, and include the URL of the ACME directory.
     """
-    kept = "kept for the next run" if folder.kept else "deleted at the end; use -dev.data=DIR to keep it"
-    token = f"-H 'Authorization: Bearer {state.bearer}'"
+    retention_note = "kept for the next run" if folder.kept else "deleted at the end; use -dev.data=DIR to keep it"
+    auth_option = f"-H 'Authorization: Bearer {state.bearer}'"
     body = json.dumps({"domain": _SAMPLE, "issuer": ISSUER})
-    own = folder.path / "certbot"
-    curl = "curl -sSk" if url.startswith("https:") else "curl -sS"  # it may be a certificate that nobody has signed
-    folders = " ".join(f"--{name}-dir {shlex.quote(str(own))}" for name in ("config", "work", "logs"))
+    certbot_dir = folder.path / "certbot"
+    curl = "curl -sSk" if url.startswith("https:") else "curl -sS"  # the certificate may be self-signed
+    certbot_dir_options = " ".join(
+        f"--{name}-dir {shlex.quote(str(certbot_dir))}" for name in ("config", "work", "logs")
+    )
     return f"""
 ACME Manager is running in development mode, with OpenBao as storage and CA. For trying things out, not for production.
 
@@ -245,33 +253,36 @@ ACME Manager is running in development mode, with OpenBao as storage and CA. For
   CA directory   {openbao.ca_directory}
   ACME server    {acme["directory"]}
   CA root        {folder.root_certificate}
-  Data           {folder.path} ({kept})
+  Data           {folder.path} ({retention_note})
 
 Issue a certificate, then read it (any name works; the private key is in the response):
 
-  {curl} {url}/api/v1/certificate {token} -H 'Content-Type: application/json' -d '{body}'
-  {curl} {url}/api/v1/certificate/{ISSUER}/{_SAMPLE} {token}
+  {curl} {url}/api/v1/certificate {auth_option} -H 'Content-Type: application/json' -d '{body}'
+  {curl} {url}/api/v1/certificate/{ISSUER}/{_SAMPLE} {auth_option}
 
 Or use any ACME client, such as certbot (for names under example.test; no challenge is required):
 
   REQUESTS_CA_BUNDLE={shlex.quote(str(folder.root_certificate))} certbot certonly -n --agree-tos -m a@example.test \\
     --standalone --server {acme["directory"]} --eab-kid {acme["kid"]} \\
-    --eab-hmac-key {acme["hmac_key"]} {folders} -d {_SAMPLE}
+    --eab-hmac-key {acme["hmac_key"]} {certbot_dir_options} -d {_SAMPLE}
 """
 
 
 def describe(chain: str) -> str:
     """Return names, issuer and expiry of the first certificate in a PEM text."""
     leaf = describe_chain(chain)[0]
-    issuer, until = leaf.issuer.removeprefix("CN="), f"{leaf.not_after:%Y-%m-%d %H:%M} UTC"
-    return f"  names    {', '.join(leaf.names)}\n  issuer   {issuer}\n  expires  {until}\n"
+    issuer = leaf.issuer.removeprefix("CN=")
+    expiry = f"{leaf.not_after:%Y-%m-%d %H:%M} UTC"
+    return f"  names    {', '.join(leaf.names)}\n  issuer   {issuer}\n  expires  {expiry}\n"
 
 
 class Trail:
-    """The steps of an issuance while the block runs: a single growing line in a terminal, one per step elsewhere."""
+    """Prints the steps of an issuance: as one growing line on a terminal, otherwise as one line per step."""
 
     def __init__(self, domain: str, out: TextIO) -> None:
-        self._domain, self._out, self._grows = domain, out, out.isatty()
+        self._domain = domain
+        self._out = out
+        self._grows = out.isatty()
         self._began = time.monotonic()
         self._steps: list[Step] = []
 
@@ -284,8 +295,8 @@ class Trail:
     def _show(self, elapsed: str) -> None:
         if self._grows:
             line = f"{self._domain}: {' > '.join(self._steps)}, {elapsed}"
-            room = shutil.get_terminal_size().columns - 1  # a line that wraps can't be rewritten
-            self._out.write("\r\x1b[K" + (line if len(line) <= room else "…" + line[1 - room :]))
+            max_width = shutil.get_terminal_size().columns - 1  # a line that wraps can't be rewritten
+            self._out.write("\r\x1b[K" + (line if len(line) <= max_width else "…" + line[1 - max_width :]))
         else:
             self._out.write(f"{self._domain}: {self._steps[-1]} {elapsed}\n")
         self._out.flush()
@@ -300,46 +311,47 @@ class Trail:
 
 
 class ApiClient(httpx.AsyncClient):
-    """Calls to the API. Each raises DevFailed if the answer is unexpected."""
+    """API client for the development server. Each call raises DevModeFailed for an unexpected response."""
 
     async def token(self, api_key: str, bearer: str, **limits: list[str]) -> str:
         """Return the last run's bearer value if it is still valid, otherwise that of a new token."""
         if bearer and (await self.call("GET", "/api/v1/token/self", _bearer(bearer), {200, 401})).status_code == 200:
             return bearer
-        wanted = {"username": _OWNER, "scope": ["create", "read", "update", "delete"], **limits}
-        answer = await self.call("POST", "/api/v1/token", {"X-API-Key": api_key}, {200, 201}, wanted)
-        return str(answer.json()["token"])
+        body = {"username": _OWNER, "scope": ["create", "read", "update", "delete"], **limits}
+        response = await self.call("POST", "/api/v1/token", {"X-API-Key": api_key}, {200, 201}, body)
+        return str(response.json()["token"])
 
     async def acme_key(self, bearer: str) -> dict[str, str]:
-        """Return a token's ACME key."""
-        answer = await self.call("POST", "/api/v1/token/self/acme-key", _bearer(bearer), {200})
-        found: dict[str, str] = answer.json()
-        return found
+        """Return a token's EAB credentials."""
+        response = await self.call("POST", "/api/v1/token/self/acme-key", _bearer(bearer), {200})
+        credentials: dict[str, str] = response.json()
+        return credentials
 
     async def certificate(self, domain: str, bearer: str) -> dict[str, Any]:
         """Request a certificate, or return the existing one."""
-        wanted = {"domain": domain, "issuer": ISSUER}
-        answer = await self.call("POST", "/api/v1/certificate", _bearer(bearer), {200, 201, 409}, wanted)
-        if answer.status_code == 409:
-            answer = await self.call("GET", f"/api/v1/certificate/{ISSUER}/{domain}", _bearer(bearer), {200})
-        found: dict[str, Any] = answer.json()
-        return found
+        body = {"domain": domain, "issuer": ISSUER}
+        response = await self.call("POST", "/api/v1/certificate", _bearer(bearer), {200, 201, 409}, body)
+        if response.status_code == 409:
+            response = await self.call("GET", f"/api/v1/certificate/{ISSUER}/{domain}", _bearer(bearer), {200})
+        certificate: dict[str, Any] = response.json()
+        return certificate
 
     async def call(
         self, method: str, path: str, headers: Mapping[str, str], expected: set[int], body: Any = None
     ) -> httpx.Response:
-        """Return an answer, once the server is ready for the request."""
-        until = trio.current_time() + _READY
+        """Send a request and return the response, retrying while the server is not ready (HTTP 503)."""
+        deadline = trio.current_time() + _READY
         try:
-            while (answer := await self.request(method, path, headers=headers, json=body)).status_code == 503:
-                if trio.current_time() >= until:
+            while True:
+                response = await self.request(method, path, headers=headers, json=body)
+                if response.status_code != 503 or trio.current_time() >= deadline:
                     break
                 await trio.sleep(_AGAIN)
         except httpx.HTTPError as error:
             raise DevFailed(f"{method} {path}: {type(error).__name__} {error}".rstrip()) from error
-        if answer.status_code not in expected:
-            raise DevFailed(f"{method} {path} returned {answer.status_code}: {answer.text[:500].strip()}")
-        return answer
+        if response.status_code not in expected:
+            raise DevFailed(f"{method} {path} returned {response.status_code}: {response.text[:500].strip()}")
+        return response
 
 
 def _bearer(bearer: str) -> dict[str, str]:
@@ -347,10 +359,10 @@ def _bearer(bearer: str) -> dict[str, str]:
 
 
 _ATTEMPTS = 3
-_STORAGE_PATIENCE = 30.0  # seconds; 0.7 is normal on an idle machine
+_STORAGE_PATIENCE = 30.0  # 0.7 s is normal on an idle machine
 _PORT_TAKEN = "address already in use"
 CA = "pki"
-ISSUER = "dev"  # its name in the configuration
+ISSUER = "dev"  # the development CA's name in the configuration
 
 _CA_POLICY = f"""
 path "{CA}/config/cluster" {{ capabilities = ["update"] }}
@@ -359,7 +371,7 @@ path "{CA}/config/acme" {{ capabilities = ["update"] }}
 
 
 class OpenBao(msgspec.Struct, frozen=True):
-    """A running OpenBao."""
+    """The address of the running OpenBao, which is both storage and CA."""
 
     url: str
     port: int
@@ -372,27 +384,27 @@ class OpenBao(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def open_openbao(folder: Folder, state: DevState, resolver: tuple[str, int]) -> AsyncIterator[OpenBao]:
-    """Run OpenBao while the block runs, ready for use, with its CA querying `resolver` for TXT records.
+    """Run a ready OpenBao for the duration of the block. Its CA queries `resolver` for TXT records.
 
-    Raises EmbeddedStorageFailed and DevFailed if it does not start.
+    Raises EmbeddedStorageFailed and DevModeFailed if OpenBao does not start.
     """
     async with open_storage_folder(folder.storage) as storage, AsyncExitStack() as stack:
         _take_over(folder, storage)
         port = await _start(stack, storage, folder, state)
         operator = VaultConfig.embedded(storage.socket, state.operator_role_id, state.operator_secret_id)
         try:
-            async with Keeper(operator) as keeper:
+            async with Keeper(operator) as admin_client:
                 for path, value in ca_settings(port, resolver):
-                    await keeper.call("POST", path, value)
-                root = (await keeper.call("GET", f"{CA}/cert/ca"))["data"]["certificate"]
+                    await admin_client.call("POST", path, value)
+                root = (await admin_client.call("GET", f"{CA}/cert/ca"))["data"]["certificate"]
         except (NoResponse, ErrorResponse) as error:
             raise DevFailed(f"the development CA could not be set up: {error}") from error
-        replace_text(folder.root_certificate, f"{root}\n")  # so that others can be appended
+        replace_text(folder.root_certificate, f"{root}\n")  # the newline lets users append other certificates
         yield OpenBao(f"http://{HOST}:{port}", port)
 
 
 async def _start(stack: AsyncExitStack, storage: StorageFolder, folder: Folder, state: DevState) -> int:
-    """Start OpenBao on its last port, or on others: one that is free now may be taken a moment later."""
+    """Start OpenBao and return its port. Try the last run's port first, then others, as a free port may get taken."""
     if not folder.unseal_key.exists():
         with replacement(folder.unseal_key) as file:
             file.write(secrets.token_bytes(32))
@@ -420,7 +432,7 @@ async def _start(stack: AsyncExitStack, storage: StorageFolder, folder: Folder, 
 
 
 def _take_over(folder: Folder, storage: StorageFolder) -> None:
-    """Copy the database of an earlier release, which had it elsewhere. The original stays as it is."""
+    """Copy OpenBao's database from the location that earlier releases used. The original is not changed."""
     if folder.former_data.exists() and storage.completed is None:
         storage.start_anew()
         shutil.copytree(folder.former_data, storage.data, dirs_exist_ok=True)
@@ -428,7 +440,7 @@ def _take_over(folder: Folder, storage: StorageFolder) -> None:
 
 
 def _additions(port: int) -> Additions:
-    """Return the CA, and the listener at which it answers."""
+    """Return the OpenBao settings that create the development CA and its listener."""
     mount = {
         "max_lease_ttl": "87600h",
         "passthrough_request_headers": ["If-Modified-Since"],
@@ -448,8 +460,8 @@ def _additions(port: int) -> Additions:
 
 
 def ca_settings(port: int, resolver: tuple[str, int]) -> list[tuple[str, Mapping[str, Any]]]:
-    """Return what tells the CA its current URL and its resolver for TXT records: paths and values, in order."""
-    here = f"http://{HOST}:{port}/v1/{CA}"
+    """Return the ordered API paths and values that set the CA's current URL and its DNS resolver."""
+    pki_url = f"http://{HOST}:{port}/v1/{CA}"
     host, dns_port = resolver
     acme = {
         "enabled": True,
@@ -457,4 +469,4 @@ def ca_settings(port: int, resolver: tuple[str, int]) -> list[tuple[str, Mapping
         "default_directory_policy": "role:acme",
         "allowed_roles": ["acme"],
     }
-    return [(f"{CA}/config/cluster", {"path": here, "aia_path": here}), (f"{CA}/config/acme", acme)]
+    return [(f"{CA}/config/cluster", {"path": pki_url, "aia_path": pki_url}), (f"{CA}/config/acme", acme)]

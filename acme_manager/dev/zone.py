@@ -1,8 +1,8 @@
-"""The development name server. What it answers is a function of bytes.
+"""The DNS server of development mode.
 
-It acts as the authoritative server of every zone. A zone is the last two labels of a name, every name exists, every
-address is 127.0.0.1, and TXT records are what signed updates (RFC 2136, RFC 8945) have added. That is enough for our
-own rfc2136 provider, for the propagation check, and for the CA.
+The server is authoritative for every zone. A zone is the last two labels of a name, every name exists, every address is
+127.0.0.1, and TXT records are added by signed updates (RFC 2136, RFC 8945). That is enough for the built-in rfc2136
+provider, for the propagation check, and for the CA.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from acme_manager.dev.folder import HOST, DevFailed, free_port
 from acme_manager.util.concurrency import background
 from acme_manager.util.sockets import exactly
 
-_TTL = 1  # seconds; nothing should be cached, as it may change at any moment
+_TTL = 1  # records may change at any moment, so they should not be cached
 _EDNS_PAYLOAD = 1232
 _HEADER = 12
 _REFUSED_TYPES = frozenset({dns.rdatatype.AXFR, dns.rdatatype.IXFR})
 _ADDRESS = "127.0.0.1"
 _log = structlog.get_logger(__name__)
 _ATTEMPTS = 5
-_UDP_LIMIT = 512  # bytes in an answer, unless the query allows more (RFC 1035 section 4.2.1)
-_IDLE = 10.0  # seconds that a TCP connection may last
+_UDP_LIMIT = 512  # unless the query allows more (RFC 1035 section 4.2.1)
+_IDLE = 10.0  # for the whole connection
 
 
 def zone_of(name: dns.name.Name) -> dns.name.Name:
@@ -48,17 +48,16 @@ def zone_of(name: dns.name.Name) -> dns.name.Name:
 
 
 class Zones:
-    """All zones, with the TXT records that were added to them."""
+    """Answers DNS queries and updates for all zones, and stores their TXT records."""
 
     def __init__(self, key: dns.tsig.Key) -> None:
         self._keyring = {key.name: key}
         self._texts: dict[dns.name.Name, set[dns.rdata.Rdata]] = {}
 
     def answer_untrusted(self, wire: bytes, limit: int = 65535) -> bytes | None:
-        """Answer one message, within `limit` bytes or the size that the message allows with EDNS.
+        """Return the response to a message, within `max_bytes` or the size that the message allows with EDNS.
 
-        `wire` may be anything. Returns None for what must not be answered: messages that are too short or are answers.
-        Never raises.
+        `wire` is untrusted. Returns None for a message that is too short or is itself a response. Never raises.
         """
         if len(wire) < _HEADER or wire[2] & 0x80:
             return None
@@ -72,8 +71,8 @@ class Zones:
             return _bare(wire, dns.rcode.NOTAUTH)
         except dns.exception.DNSException:
             return _bare(wire, dns.rcode.FORMERR)
-        room = limit if limit > 512 else max(limit, query.payload)
-        return response.to_wire(max_size=min(max(room, 512), 65535), prefer_truncation=True)
+        size_limit = limit if limit > 512 else max(limit, query.payload)
+        return response.to_wire(max_size=min(max(size_limit, 512), 65535), prefer_truncation=True)
 
     # --- questions -----------------------------------------------------------------------------------------------
 
@@ -82,15 +81,15 @@ class Zones:
             return dns.rcode.NOTIMP
         if len(query.question) != 1:
             return dns.rcode.FORMERR
-        asked = query.question[0]
-        if asked.rdclass != dns.rdataclass.IN or asked.rdtype in _REFUSED_TYPES:
+        question = query.question[0]
+        if question.rdclass != dns.rdataclass.IN or question.rdtype in _REFUSED_TYPES:
             return dns.rcode.REFUSED
         response.flags |= dns.flags.AA
-        found = self._find(asked.name, asked.rdtype)
-        if found is None:
-            response.authority.append(_soa(zone_of(asked.name)))
+        rrset = self._find(question.name, question.rdtype)
+        if rrset is None:
+            response.authority.append(_soa(zone_of(question.name)))
         else:
-            response.answer.append(found)
+            response.answer.append(rrset)
         return dns.rcode.NOERROR
 
     def _find(self, name: dns.name.Name, kind: dns.rdatatype.RdataType) -> dns.rrset.RRset | None:
@@ -149,7 +148,7 @@ def _below(zone: dns.name.Name, label: str) -> str:
 
 
 def _bare(wire: bytes, rcode: dns.rcode.Rcode) -> bytes:
-    """Return an answer with only a header, for a message that can't be read or authenticated."""
+    """Return a response with only a header, for a message that can't be parsed or authenticated."""
     response = dns.message.Message(int.from_bytes(wire[:2]))
     response.flags = dns.flags.QR | (int.from_bytes(wire[2:4]) & 0x7800)
     response.set_rcode(rcode)
@@ -158,9 +157,9 @@ def _bare(wire: bytes, rcode: dns.rcode.Rcode) -> bytes:
 
 @asynccontextmanager
 async def open_nameserver(key: dns.tsig.Key, wished: int = 0) -> AsyncIterator[tuple[str, int]]:
-    """Serve while the block runs. Yields address and port: `wished` if that port is free, otherwise another.
+    """Serve DNS during the block. Yields the address and the port, which is `preferred_port` if that is free.
 
-    Raises DevFailed if no port is free for both protocols.
+    Raises DevModeFailed if no port is free for both UDP and TCP.
     """
     udp, listener = await _bind(wished)
     zones = Zones(key)
@@ -194,9 +193,9 @@ async def _serve_udp(udp: trio.socket.SocketType, zones: Zones) -> None:
     while True:
         try:
             wire, source = await udp.recvfrom(65535)
-            answer = zones.answer_untrusted(wire, _UDP_LIMIT)
-            if answer is not None:
-                await udp.sendto(answer, source)
+            response = zones.answer_untrusted(wire, _UDP_LIMIT)
+            if response is not None:
+                await udp.sendto(response, source)
         except OSError as error:  # failing to answer one client is no reason to stop
             _log.debug("DNS answer not sent", error=str(error))
 
@@ -206,7 +205,11 @@ async def _serve_tcp(zones: Zones, stream: trio.SocketStream) -> None:
     async with stream:
         with trio.move_on_after(_IDLE):
             try:
-                while answer := zones.answer_untrusted(await exactly(stream, int.from_bytes(await exactly(stream, 2)))):
-                    await stream.send_all(len(answer).to_bytes(2) + answer)
+                while True:
+                    length = int.from_bytes(await exactly(stream, 2))
+                    response = zones.answer_untrusted(await exactly(stream, length))
+                    if not response:
+                        break
+                    await stream.send_all(len(response).to_bytes(2) + response)
             except (trio.BrokenResourceError, ConnectionResetError):
                 return

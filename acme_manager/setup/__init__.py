@@ -1,1 +1,1 @@
-"""The files of an installation: written by `init`, carried to further nodes by `invite` and `join`."""
+"""Reads and writes installation files: for the server's `init`, `invite` and `join`, and for the agent's `setup`."""

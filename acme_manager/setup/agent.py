@@ -1,4 +1,4 @@
-"""The agent's files on a host, as `acme-manager-client setup` writes them, and the way back."""
+"""Writes the agent's files for `acme-manager-client setup`, and records the changes for `setup -undo`."""
 
 from __future__ import annotations
 
@@ -30,35 +30,40 @@ from acme_manager.setup.yaml_text import with_block_item, with_item, with_value,
 from acme_manager.util.files import Inside, read_text, replace_text
 
 _PLAIN = re.compile(r"[\w./*@:+-]+")
-_UNITS = [f"{one}/systemd/system/acme-manager-client.service" for one in ("usr/lib", "etc")]
+_UNITS = [f"{prefix}/systemd/system/acme-manager-client.service" for prefix in ("usr/lib", "etc")]
 _SERVED_SUFFIXES = (".fullchain.pem", ".combined.pem", ".crt")
-_PIN_FLAG, _PULL_FLAG = "client.tls-pinned-key", "client.pull-only"
-CERT_FLAG, KEY_FLAG = "client.tls-cert-file", "client.tls-key-file"
+_PIN_FLAG = "client.tls-pinned-key"
+_PULL_FLAG = "client.pull-only"
+CERT_FLAG = "client.tls-cert-file"
+KEY_FLAG = "client.tls-key-file"
 
 
 @attrs.frozen
 class AgentPlaces:
-    """Where they are, below a folder that is `/` unless somebody tries this."""
+    """Locates, reads and edits the agent's files below a root directory, which is `/` except for testing."""
 
     path: Path
     config = Inside("etc/acme-manager/client-config.yml")
     token = Inside("etc/acme-manager/token")
     defaults = Inside("etc/default/acme-manager-client")  # the variables and flags of the service
-    kept = Inside("etc/acme-manager/set-ups")  # what can be taken back by `-undo`; the tokens in it are for root
+    kept = Inside("etc/acme-manager/set-ups")  # records for `-undo`; root only, as they contain tokens
 
     @property
     def has_service(self) -> bool:
         """Whether this host has the agent's service, and systemd runs."""
-        return any((self.path / one).exists() for one in _UNITS) and (self.path / "run/systemd/system").is_dir()
+        return (
+            any((self.path / unit_file).exists() for unit_file in _UNITS)
+            and (self.path / "run/systemd/system").is_dir()
+        )
 
     def require_writable(self) -> None:
-        """Raise Conflict unless files can be written there."""
-        there = next(folder for folder in self.config.parents if folder.exists())
-        if not os.access(there, os.W_OK):
-            raise Conflict(f"{there} {NOT_WRITABLE}")
+        """Raise Conflict unless the agent's configuration directory is writable or can be created."""
+        existing_dir = next(folder for folder in self.config.parents if folder.exists())
+        if not os.access(existing_dir, os.W_OK):
+            raise Conflict(f"{existing_dir} {NOT_WRITABLE}")
 
     def given_token(self) -> str:
-        """Return the token that an administrator has given the agent; empty if there is none yet. Raises Conflict."""
+        """Return the agent's existing API token, or an empty string if there is none yet. Raises Conflict."""
         if not self.token.exists():
             if self.config.exists():
                 raise Conflict(
@@ -69,7 +74,7 @@ class AgentPlaces:
         return unwrapped(read_text(self.token))
 
     def write_access(self, url: str, pin: str, token: str, environ: Mapping[str, str]) -> None:
-        """Write how the agent reaches its server, also through a proxy. Only root can read the token and passwords."""
+        """Write the server URL, key pin, API token and proxy settings. Only root can read the token and passwords."""
         self.token.parent.mkdir(parents=True, exist_ok=True)
         self._set_variables({"ACME_MANAGER_URL": f"{url}/api/v1"})
         self._set_flags({_PULL_FLAG: True, _PIN_FLAG: pin})
@@ -86,7 +91,7 @@ class AgentPlaces:
         return values.get(CERT_FLAG, ""), values.get(KEY_FLAG, "")
 
     def write_client_certificate(self, certificate_file: str, key_file: str) -> None:
-        """Have the service authenticate with a client certificate."""
+        """Configure the service to authenticate with a client certificate."""
         self._set_flags({CERT_FLAG: certificate_file, KEY_FLAG: key_file})
 
     def _flags(self) -> Sequence[tuple[str, list[str]]]:
@@ -119,30 +124,41 @@ class AgentPlaces:
         write(self.defaults, text.lstrip("\n").encode())
 
     def is_of(self, url: str) -> bool:
-        """Return whether the agent is one of this server."""
+        """Return True if the agent is configured for the server at this URL."""
         return self.defaults.exists() and f"{url}/api/v1" in read_text(self.defaults)
 
     def certificates(self) -> Path:
-        """Return the folder for certificates. Raises ConfigInvalid, also if the agent has none."""
+        """Return the agent's certificate directory, or the default.
+
+        Raises ConfigInvalid for an invalid configuration.
+        """
         common = self._common()
         return (common and common.certificate_dir) or self.path / FOLDER.strip("/")
 
     def paths_for(self, server: ServerKind, entry: Mapping[str, Any]) -> Sequence[str]:
-        """Return the files that a web server reads. Raises Conflict if their names would say something else to it."""
-        common, key = self._common(), ".key"
-        found = paths_for(server, entry, f"{self.certificates()}/")
-        if odd := next((one for one in found if not _PLAIN.fullmatch(one)), ""):
+        """Return the certificate and key files for a web server.
+
+        Raises Conflict if a path contains characters that are special in a web server's configuration.
+        """
+        common = self._common()
+        default_key_suffix = ".key"
+        paths = paths_for(server, entry, f"{self.certificates()}/")
+        unsafe_path = next((path for path in paths if not _PLAIN.fullmatch(path)), "")
+        if unsafe_path:
             raise Conflict(
-                f"the file name {odd!r} is unsafe for a web server configuration, because it contains special "
+                f"the file name {unsafe_path!r} is unsafe for a web server configuration, because it contains special "
                 "characters. Request a certificate with a simpler name"
             )
-        own = common.certificate_keyfile_ext if common else key
-        return [f"{one.removesuffix(key)}{own}" if one.endswith(key) else one for one in found]
+        key_suffix = common.certificate_keyfile_ext if common else default_key_suffix
+        return [
+            f"{path.removesuffix(default_key_suffix)}{key_suffix}" if path.endswith(default_key_suffix) else path
+            for path in paths
+        ]
 
     def with_entry(self, entry: Mapping[str, Any], more: Mapping[str, Any]) -> str:
-        """Return the configuration with one more certificate, and with `more` in `common`.
+        """Return the configuration text with a certificate entry, and with `common_settings` in `common`.
 
-        What is there stays as it is. Raises Conflict if the entry has a command, and these are switched off.
+        Existing settings are not changed. Raises Conflict if the entry has a command and commands are disabled.
         """
         common = self._common()
         if common is None:
@@ -153,67 +169,78 @@ class AgentPlaces:
                 f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"
             )
         text = read_text(self.config)
-        present = yaml.safe_load(text) or {}
+        existing_config = yaml.safe_load(text) or {}
         try:
             for name, value in more.items():
-                if name not in present["common"]:
+                if name not in existing_config["common"]:
                     text = with_value(text, ("common", name), value)
-            for index, one in enumerate(present.get("certificate") or ()):
-                if identity_in(one) == identity_in(entry):
-                    own = one.get("post_cmd_run")  # which may be for another web server
-                    if own and own != entry.get("post_cmd_run", own) and "reload" not in present["common"]:
+            for index, existing_entry in enumerate(existing_config.get("certificate") or ()):
+                if identity_in(existing_entry) == identity_in(entry):
+                    existing_command = existing_entry.get("post_cmd_run")  # may reload another web server
+                    if (
+                        existing_command
+                        and existing_command != entry.get("post_cmd_run", existing_command)
+                        and "reload" not in existing_config["common"]
+                    ):
                         text = with_value(text, ("common", "reload"), True)
-                    return _completed(text, ("certificate", index), one, entry)
+                    return _completed(text, ("certificate", index), existing_entry, entry)
             return with_block_item(text, ("certificate",), dict(entry))
         except InvalidRequest as error:
             raise Conflict(f"'{error.where}' in {self.config} {error}") from None
 
     def without_check(self, text: str, check: str, files: Collection[Path]) -> str:
-        """Return the configuration in which the entries of these files no longer expect to be served at `check`.
+        """Return the configuration text without `check_address` in the entries for these certificate files.
 
         The entries themselves stay, because other services may use their files. Raises Conflict.
         """
         stems = {str(file).removesuffix(suffix) for file in files for suffix in _SERVED_SUFFIXES}
         for index, entry in enumerate(yaml.safe_load(text).get("certificate") or ()):
-            written = entry.get("check") or []
-            checks = written if isinstance(written, list) else written.replace(",", " ").split()
+            configured_checks = entry.get("check") or []
+            checks = (
+                configured_checks
+                if isinstance(configured_checks, list)
+                else configured_checks.replace(",", " ").split()
+            )
             if check not in checks or str(self.certificates() / identity_in(entry)) not in stems:
                 continue
             remaining = [address for address in checks if address != check]
-            steps = ("certificate", index, "check")
+            key_path = ("certificate", index, "check")
             try:
-                text = with_value(text, steps, remaining) if remaining else without_key(text, steps)
+                text = with_value(text, key_path, remaining) if remaining else without_key(text, key_path)
             except InvalidRequest as error:
                 raise Conflict(f"'{error.where}' in {self.config} {error}") from None
         return text
 
     def _common(self) -> CommonSection | None:
-        """Return the settings of the agent that is there."""
+        """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
         return load_client(self.config, os.environ, pull=True).config.common if self.config.exists() else None
 
 
 def _completed(text: str, at: Steps, there: Mapping[str, Any], entry: Mapping[str, Any]) -> str:
-    """Return the text with what an entry lacks that somebody, or an earlier set-up, has written."""
+    """Return the configuration text with the settings and formats of `entry` that the existing entry lacks."""
     for name, value in entry.items():
         if name not in there:
             text = with_value(text, (*at, name), value)
         elif name == "formats":
-            for one in set(value) - set(there[name] or ()):
-                text = with_item(text, (*at, name), one)
+            for file_format in set(value) - set(there[name] or ()):
+                text = with_item(text, (*at, name), file_format)
     return text
 
 
-# The way back: the files that `setup` has changed, as they were before, and after it. What somebody has changed since
-# then stays: only the lines that differ between the two are taken back.
+# Undo records: copies of the files that `setup` changed, from before and after the setup. Only the lines that differ
+# between the two copies are reverted, so later edits are kept.
 
-_FACTS, _BEFORE, _AFTER = "set-up.json", "before", "after"
+_FACTS = "set-up.json"
+_BEFORE = "before"
+_AFTER = "after"
 _MODULES = Path("/etc/apache2/mods-enabled")
 
 
 class SetUpFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a set-up was for. `edited` are files of the web server, and `uses` those that it reads since then.
+    """The stored description of one run of `setup`.
 
-    `modules` are those that Apache has since then.
+    `name` is the certificate's name. `edited` lists the web server's changed files, `uses` the certificate files that
+    the web server reads since the setup, and `modules` the Apache modules that the setup enabled.
     """
 
     name: str
@@ -221,56 +248,61 @@ class SetUpFacts(msgspec.Struct, frozen=True, kw_only=True):
     own: Sequence[str]  # the agent's files
     edited: Sequence[str]
     uses: Sequence[str]
-    was_enabled: bool  # the agent's service
+    was_enabled: bool  # whether the agent's service was enabled before the setup
     modules: Sequence[str] = ()
 
 
 class KeptSetUp(msgspec.Struct, frozen=True, kw_only=True):
-    """A set-up that can be taken back, and the folder that has its copies."""
+    """A recorded setup that can be undone, and the directory with its file copies."""
 
     folder: Path
     facts: SetUpFacts
 
     def edits(self) -> Sequence[Edit]:
-        """Return what takes back the changes to the web server's files.
+        """Return the edits that revert the changes to the web server's files.
 
-        Raises Conflict if somebody has changed the same lines since, unless they no longer have our files.
+        Raises Conflict if the same lines were edited after the setup, unless the file no longer refers to the
+        certificate files.
         """
-        found = []
+        edits = []
         for path in map(Path, self.facts.edited):
-            now = text_of(path) if path.exists() else ""
-            old = without(text_of(self._copy(_BEFORE, path)), self._text(_AFTER, path) or "", now)
-            if old is None and any(one in now for one in self.facts.uses):
+            current_text = text_of(path) if path.exists() else ""
+            reverted_text = without(text_of(self._copy(_BEFORE, path)), self._text(_AFTER, path) or "", current_text)
+            if reverted_text is None and any(certificate_file in current_text for certificate_file in self.facts.uses):
                 raise Conflict(
                     f"setup can't undo its changes to {path}, because those lines were edited afterwards. "
                     f"Revert them manually (see `diff '{self._copy(_BEFORE, path)}' '{path}'`), "
                     "then run this command again"
                 )
-            if old not in {None, now}:
-                found.append(Edit(path=path, before=now, after=old or ""))
-        return found
+            if reverted_text not in {None, current_text}:
+                edits.append(Edit(path=path, before=current_text, after=reverted_text or ""))
+        return edits
 
     def own(self) -> dict[Path, str | None] | None:
-        """Return the texts that the agent's files had (None: no such file); None if somebody needs them by now."""
-        found = dict[Path, str | None]()
+        """Return the content to restore for each of the agent's files; a value of None means to delete the file.
+
+        Returns None if later changes to the files prevent the undo.
+        """
+        contents = dict[Path, str | None]()
         for path in map(Path, self.facts.own):
-            before, after = self._text(_BEFORE, path), self._text(_AFTER, path)
-            now = text_of(path) if path.exists() else None
-            if now == after:
-                found[path] = before
-            elif now is not None and (before is None or after is None):
+            before = self._text(_BEFORE, path)
+            after = self._text(_AFTER, path)
+            current_text = text_of(path) if path.exists() else None
+            if current_text == after:
+                contents[path] = before
+            elif current_text is not None and (before is None or after is None):
                 return None
-            elif now is not None:
-                old = without(before or "", after or "", now)
-                if old is None:
+            elif current_text is not None:
+                reverted_text = without(before or "", after or "", current_text)
+                if reverted_text is None:
                     return None
-                found[path] = old
-        return found
+                contents[path] = reverted_text
+        return contents
 
     def forget(self) -> None:
-        """Remove the copies."""
+        """Delete the file copies and the metadata of this setup."""
         shutil.rmtree(self.folder)
-        with suppress(OSError):  # there are others
+        with suppress(OSError):  # other records remain
             self.folder.parent.rmdir()
 
     def _text(self, when: str, path: Path) -> str | None:
@@ -283,11 +315,13 @@ class KeptSetUp(msgspec.Struct, frozen=True, kw_only=True):
 
 @contextmanager
 def kept(place: Path, facts: SetUpFacts) -> Iterator[None]:
-    """Keep how files were before the block, and how they are after it. Only root can read the copies."""
+    """Save copies of the files before and after the block, for `setup -undo`. Only root can read the copies."""
     place.mkdir(parents=True, exist_ok=True)
     place.chmod(0o700)
-    number = max((int(one.name) for one in place.iterdir() if one.name.isdecimal()), default=0) + 1
-    folder, paths, modules = place / str(number), (*facts.own, *facts.edited), _modules()
+    number = max((int(child.name) for child in place.iterdir() if child.name.isdecimal()), default=0) + 1
+    folder = place / str(number)
+    paths = (*facts.own, *facts.edited)
+    previous_modules = _modules()
     before = _keep(paths, folder / _BEFORE)
     try:
         (folder / _FACTS).write_bytes(msgspec.json.encode(facts))
@@ -296,49 +330,54 @@ def kept(place: Path, facts: SetUpFacts) -> Iterator[None]:
         if _keep(paths, folder / _AFTER) == before:
             shutil.rmtree(folder)
         else:
-            facts = msgspec.structs.replace(facts, modules=sorted(_modules() - modules))
+            facts = msgspec.structs.replace(facts, modules=sorted(_modules() - previous_modules))
             (folder / _FACTS).write_bytes(msgspec.json.encode(facts))
 
 
 def latest(place: Path) -> Sequence[KeptSetUp]:
-    """Return the set-ups that can be taken back, the latest first."""
-    folders = (one for one in place.glob("*") if one.name.isdecimal() and (one / _FACTS).exists())
+    """Return the setups that can be undone, most recent first."""
+    folders = (folder for folder in place.glob("*") if folder.name.isdecimal() and (folder / _FACTS).exists())
     return [
-        KeptSetUp(folder=one, facts=msgspec.json.decode((one / _FACTS).read_bytes(), type=SetUpFacts))
-        for one in sorted(folders, key=lambda one: -int(one.name))
+        KeptSetUp(folder=folder, facts=msgspec.json.decode((folder / _FACTS).read_bytes(), type=SetUpFacts))
+        for folder in sorted(folders, key=lambda folder: -int(folder.name))
     ]
 
 
 def without(before: str, after: str, now: str) -> str | None:
-    """Return a text as it is `now`, but without what has led from `before` to `after`.
+    """Return `current` without the change from `before` to `after`.
 
-    None if somebody has changed these lines, or those next to them.
+    Returns None if the changed lines, or the lines next to them, were edited afterwards.
     """
-    old, new, present = (one.splitlines(keepends=True) for one in (before, after, now))
-    place = dict[int, int]()  # of lines that are still there
-    for there, here, size in SequenceMatcher(None, new, present, autojunk=False).get_matching_blocks():
-        place.update(zip(range(there, there + size), range(here, here + size), strict=True))
-    for kind, begin, end, first, last in reversed(SequenceMatcher(None, new, old, autojunk=False).get_opcodes()):
+    before_lines = before.splitlines(keepends=True)
+    after_lines = after.splitlines(keepends=True)
+    current_lines = now.splitlines(keepends=True)
+    current_index = dict[int, int]()  # by index in `after_lines`, for the lines that still exist
+    unchanged_blocks = SequenceMatcher(None, after_lines, current_lines, autojunk=False).get_matching_blocks()
+    for after_start, current_start, size in unchanged_blocks:
+        for offset in range(size):
+            current_index[after_start + offset] = current_start + offset
+    opcodes = SequenceMatcher(None, after_lines, before_lines, autojunk=False).get_opcodes()
+    for kind, after_start, after_end, before_start, before_end in reversed(opcodes):
         if kind != "equal":
-            around = range(max(begin - 1, 0), min(end + 1, len(new)))
-            spots = [place.get(one, -1) for one in around]
-            if not spots or spots != list(range(spots[0], spots[0] + len(spots))) or spots[0] < 0:
+            context = range(max(after_start - 1, 0), min(after_end + 1, len(after_lines)))
+            indexes = [current_index.get(index, -1) for index in context]
+            if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))) or indexes[0] < 0:
                 return None
-            start = spots[0] + begin - around[0]
-            present[start : start + end - begin] = old[first:last]
-    return "".join(present)
+            start = indexes[0] + after_start - context[0]
+            current_lines[start : start + after_end - after_start] = before_lines[before_start:before_end]
+    return "".join(current_lines)
 
 
 def _keep(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
-    """Copy the files that exist to a folder, and return what they have."""
-    found = {path: path.read_bytes() for path in map(Path, paths) if path.exists()}
+    """Copy the files that exist into a directory, and return their contents."""
+    contents = {path: path.read_bytes() for path in map(Path, paths) if path.exists()}
     folder.mkdir(parents=True)
-    for path in found:
+    for path in contents:
         copy = folder / path.relative_to("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)  # with its mode
-    return found
+    return contents
 
 
 def _modules() -> set[str]:
-    return {one.stem for one in _MODULES.glob("*.load")}
+    return {load_file.stem for load_file in _MODULES.glob("*.load")}

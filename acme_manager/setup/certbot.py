@@ -1,4 +1,4 @@
-"""Taking over from certbot: find the certificates that it still renews, and tell the user how to stop that."""
+"""Migration from certbot: finds the certificates that certbot still renews, and explains how to stop that."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def lineage_of(file: Path) -> Path | None:
 
 def superseded_lineages(root: Path, names: Sequence[str], previous: Sequence[SiteCertificate]) -> Sequence[Path]:
     """Return certbot's folders whose certificates the new one replaces in the web server, or covers completely."""
-    found = [lineage_of(certificate.path) for certificate in previous]
+    lineages = [lineage_of(certificate.path) for certificate in previous]
     for file in sorted((root / _LIVE).glob("*/cert.pem")):
         leaf = read_leaf(file)
         if leaf is not None and all(covers(names, str(name)) for name in leaf.names):
-            found.append(file.parent)
+            lineages.append(file.parent)
     staying = {lineage_of(certificate.path) for certificate in previous if certificate.stays}
-    return [folder for folder in dict.fromkeys(found) if folder is not None and folder not in staying]
+    return [folder for folder in dict.fromkeys(lineages) if folder is not None and folder not in staying]
 
 
 def how_to_stop(root: Path, lineages: Sequence[Path]) -> Sequence[str]:

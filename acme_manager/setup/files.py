@@ -1,4 +1,4 @@
-"""Where the files of an installation are, who may read them, and the flags of its service that all nodes need."""
+"""The paths and permissions of a server installation's files, and the service flags that all nodes share."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ from acme_manager.errors import Complaint, ConfigInvalid, wrong_flag
 from acme_manager.setup.host_commands import SYSTEMD
 from acme_manager.util.files import read_text, replacement
 
-_CONFIG, _ENV = "config.yml", ".env"  # the defaults of -config-path and -env-config-path
-_PACKAGED = Path("/etc/acme-manager")  # made by the package; its unit reads the files there
+# the defaults of -config-path and -env-config-path
+_CONFIG = "config.yml"
+_ENV = ".env"
+_PACKAGED = Path("/etc/acme-manager")  # created by the package, and read by its systemd unit
 FLAGS = "FLAGS"  # the variable with the service's flags
 _LISTEN = "server.listen-address"
 _STATE = Path("/var/lib/acme-manager")
@@ -32,7 +34,7 @@ NOT_WRITABLE = "can't be written to: run this as root, or mount it writable"
 
 @attrs.frozen
 class Places:
-    """The files of one node. `state` is the folder that its server writes to, `defaults` has the service's flags."""
+    """The file paths of a node. The server writes to `state_dir`; `defaults_file` has the service's flags."""
 
     config: Path
     env: Path
@@ -41,7 +43,7 @@ class Places:
 
     @classmethod
     def of(cls, config_path: str, env_path: str, packaged: Path = _PACKAGED) -> Places:
-        """Return the places that flags name. Without them, they are those of the package if it is installed."""
+        """Return the paths that the flags name. With default flags, use the package's paths if it is installed."""
         folder = packaged if config_path == _CONFIG and packaged.is_dir() else Path()
         config = (folder / config_path).absolute()
         env = config.with_name(_ENV) if env_path == _ENV else Path(env_path).absolute()
@@ -51,7 +53,7 @@ class Places:
 
     @property
     def folder(self) -> Path:
-        """The folder of the configuration, which also has the secrets."""
+        """The directory with the configuration and the secrets."""
         return self.config.parent
 
     @property
@@ -60,31 +62,34 @@ class Places:
         return self.folder / "storage.secret"
 
     def variables(self) -> dict[str, str]:
-        """Read the variables of the server. Raises ConfigInvalid."""
+        """Read the variables in the server's `.env`. Raises ConfigInvalid."""
         try:
             return dotenv.read(self.env) if self.env.exists() else {}
         except (OSError, dotenv.DotenvInvalid) as error:
             raise ConfigInvalid(str(self.env), [Complaint(str(self.env), str(error))]) from None
 
     def require_writable(self) -> None:
-        """Raise ConfigInvalid unless files can be written to the folder."""
+        """Raise ConfigInvalid unless the configuration directory is writable."""
         if not self.folder.is_dir():
             raise wrong_flag("-config-path", f"the directory {self.folder} does not exist; create it first")
         if not os.access(self.folder, os.W_OK):
             raise wrong_flag("-config-path", f"{self.folder} {NOT_WRITABLE}")
 
     def drop_ins(self) -> list[Path]:
-        """Return the files with which people have changed the service."""
+        """Return the systemd drop-in files that override the server's unit."""
         return sorted(_UNITS[0].glob(f"{_UNIT}.d/*.conf")) if self.defaults else []
 
     def service_flags(self) -> Sequence[str]:
         """Return the flags of the service, if there is one. Raises OSError and ValueError."""
         if self.defaults is None or not self.defaults.exists():
             return []
-        return split(dotenv.read(self.defaults, literal=True).get(FLAGS, ""))  # like systemd: quotes count
+        return split(dotenv.read(self.defaults, literal=True).get(FLAGS, ""))  # quotes are interpreted as by systemd
 
     def set_service_flags(self, flags: Sequence[str]) -> bool:
-        """Write flags, and return whether that was possible: those that are there stay. Raises as `service_flags`."""
+        """Write the service's flags and return True, unless it already has flags or has no defaults file.
+
+        Raises OSError and ValueError.
+        """
         if self.defaults is None or not self.defaults.exists() or self.service_flags():
             return False
         write(self.defaults, with_variable(read_text(self.defaults), FLAGS, join(flags)).encode())
@@ -92,12 +97,12 @@ class Places:
 
     @property
     def storage(self) -> Path:
-        """The folder of embedded storage."""
+        """The directory of embedded storage."""
         return self.state / "storage"
 
     @property
     def has_service(self) -> bool:
-        """Whether a service of this host has these files, and systemd runs."""
+        """Whether systemd is running and the server's service uses these files."""
         return self.folder == _PACKAGED and SYSTEMD.is_dir() and any((units / _UNIT).exists() for units in _UNITS)
 
     def start(self, flags: Sequence[str] = ()) -> str:
@@ -108,7 +113,7 @@ class Places:
 
     @property
     def flags(self) -> str:
-        """What a command needs to find these files, after a blank; empty if it looks there anyway."""
+        """The flags that a command needs to find these files, with a leading space. Empty for the default paths."""
         return "" if self == Places.of(_CONFIG, _ENV) else self._named
 
     @property
@@ -133,49 +138,56 @@ class InstallationFlags:
 
     @property
     def places(self) -> Places:
-        """Where the files are, or are written to."""
+        """The paths of the installation's existing or future files."""
         return Places.of(self.config_path, self.env_config_path)
 
 
 def write(path: Path, content: bytes) -> None:
-    """Replace a file as a whole. Its owner and mode stay; a new one can be read by the group of its folder.
+    """Replace a file atomically, keeping its owner and mode. A new file gets the group of its directory.
 
-    The folder's group is that of the server, if a package or an administrator has made it for a server without root.
+    If a package or an administrator prepared the directory for a non-root server, that group is the server's, so a file
+    that root creates is readable by the group.
     """
     path = path.resolve()
     with replacement(path) as file:
         if path.exists():
-            old = path.stat()
-            owner, group, mode = old.st_uid, old.st_gid, stat.S_IMODE(old.st_mode)
+            old_stat = path.stat()
+            owner = old_stat.st_uid
+            group = old_stat.st_gid
+            mode = stat.S_IMODE(old_stat.st_mode)
         else:
-            owner, group = os.geteuid(), path.parent.stat().st_gid
+            owner = os.geteuid()
+            group = path.parent.stat().st_gid
             mode = 0o640 if owner == 0 and group != 0 else 0o600
-        with suppress(PermissionError):  # the owner of a file may replace it, but not give it away
+        with suppress(PermissionError):  # only root may change a file's owner
             os.fchown(file.fileno(), owner, group)
         os.fchmod(file.fileno(), mode)
         file.write(content)
 
 
 def with_variable(text: str, name: str, value: str) -> str:
-    """Return the text of such a file with a variable, in the place of the one that is there."""
+    """Return the text of an environment file with a variable replaced or appended."""
     line = dotenv.assignment(name, value)
-    text, found = re.subn(rf"^{name}=.*\n?", lambda _: line, text, count=1, flags=re.MULTILINE)
-    return text if found else f"{text}\n{line}"
+    text, replacement_count = re.subn(rf"^{name}=.*\n?", lambda _: line, text, count=1, flags=re.MULTILINE)
+    return text if replacement_count else f"{text}\n{line}"
 
 
 def shared(flags: Sequence[str]) -> list[str]:
-    """Return those flags that every node should have, each in one word or two as before."""
-    known = {one.name: one for one in flags_of(Flags)}
-    found, rest = list[str](), list(flags)
-    while rest:
-        words = [rest.pop(0)]
+    """Return the flags that all nodes should share, without node-specific ones. Each keeps its one or two words."""
+    declared_by_name = {declared_flag.name: declared_flag for declared_flag in flags_of(Flags)}
+    shared_words = list[str]()
+    remaining = list(flags)
+    while remaining:
+        words = [remaining.pop(0)]
         name, equals, value = words[0].lstrip("-").partition("=")
-        declared = known.get(name)
-        if not equals and not (declared and declared.kind is FlagType.BOOL) and rest:
-            words.append(value := rest.pop(0))
+        declared = declared_by_name.get(name)
+        is_boolean = declared is not None and declared.kind is FlagType.BOOL
+        if not equals and not is_boolean and remaining:
+            value = remaining.pop(0)
+            words.append(value)
         if not (declared and declared.own) and not (name == _LISTEN and _is_of_one_host(value)):
-            found += words
-    return found
+            shared_words += words
+    return shared_words
 
 
 def _is_of_one_host(address: str) -> bool:

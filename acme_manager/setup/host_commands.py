@@ -1,4 +1,4 @@
-"""Commands of this host that a set-up runs: those of its web server, and systemd's."""
+"""Runs external commands during setup, such as systemctl and the web server's tools."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from acme_manager.errors import AcmeManagerError
 from acme_manager.util.files import search_path
 
 SYSTEMD = Path("/run/systemd/system")
-"""Is there where systemd runs."""
-_PATIENCE = 120.0  # seconds
+"""Exists only while systemd is running."""
+_PATIENCE = 120.0
 
 
 class CommandFailed(AcmeManagerError):
-    """A command has not done what it should; the message has what it says."""
+    """An external command failed. The message includes the end of its output."""
 
 
 def found(program: str) -> str | None:
-    """Return the path of a program, also of one that only root has in its path."""
+    """Return the path of a program, also searching the directories that are usually only in root's PATH."""
     return which(program, path=search_path(os.environ))
 
 
 def run(command: Sequence[str]) -> str:
-    """Run a command, and return what it prints. Raises CommandFailed with its last words."""
+    """Run a command and return its standard output. Raises HostCommandFailed with the end of its output."""
     program, *arguments = command
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [found(program) or program, *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -42,7 +42,7 @@ def run(command: Sequence[str]) -> str:
         raise CommandFailed(f"`{' '.join(command)}` timed out after {_PATIENCE:g} s") from None
     except OSError as error:
         raise CommandFailed(f"`{' '.join(command)}` could not be started: {error}") from None
-    if done.returncode:
-        said = (done.stderr.strip() or done.stdout.strip())[-500:]
-        raise CommandFailed(f"`{' '.join(command)}` failed: {said or f'exit code {done.returncode}'}")
-    return done.stdout
+    if result.returncode:
+        output_tail = (result.stderr.strip() or result.stdout.strip())[-500:]
+        raise CommandFailed(f"`{' '.join(command)}` failed: {output_tail or f'exit code {result.returncode}'}")
+    return result.stdout

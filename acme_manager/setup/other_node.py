@@ -1,7 +1,7 @@
-"""Another node, as a host sees it that has nothing yet: no key, no token, and no CA to trust.
+"""Contacts a cluster node from a new host, which has no key, no token and no trusted CA yet.
 
-So certificates are not verified. Nothing secret is sent, and invitations are encrypted and protected by their code:
-what the host needs is one text that only the holder of the code can read (domain/invitation_code.py).
+TLS certificates are therefore not verified. Nothing secret is sent, and an invitation is encrypted and authenticated
+with its code, so only the holder of the code can read it (domain/invitation_code.py).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _ALIVE = ("ACTIVE", "JOINING")
 
 
 class RingMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A node in `/ring`; the fields that matter here."""
+    """A node in the response of `/ring`, with only the fields that are needed here."""
 
     id: str
     state: str
@@ -42,10 +42,14 @@ class _Ring(msgspec.Struct, frozen=True):
 
 
 class OtherNode:
-    """A node at a host, `host:port` or URL, with TLS if it has that. Raises InvalidRequest."""
+    """HTTP client for the public endpoints of a node at a host, `host:port` or URL. Uses TLS if the node supports it.
+
+    The constructor raises InvalidRequest for an invalid address.
+    """
 
     def __init__(self, where: str) -> None:
-        host = f"[{where}]" if where.count(":") > 1 and "[" not in where and "/" not in where else where
+        is_bare_ipv6 = where.count(":") > 1 and "[" not in where and "/" not in where
+        host = f"[{where}]" if is_bare_ipv6 else where
         if "://" not in where:
             host = f"https://{host}" if re.search(r":[0-9]+$", host) else f"https://{host}:{PORT}"
         try:
@@ -53,26 +57,26 @@ class OtherNode:
         except httpx.InvalidURL as error:
             raise InvalidRequest(f"'{where}' is not a host, host:port or URL: {error}", "command line") from None
         self.url = host.rstrip("/")
-        self._ways = [self.url]  # to try, until one has worked
+        self._ways = [self.url]  # tried in order until one works
         if not where.startswith("https:"):
             scheme, _, rest = self.url.partition("://")
             self._ways.append(f"{'http' if scheme == 'https' else 'https'}://{rest}")
 
     def members(self) -> Sequence[RingMember]:
-        """Return the nodes of its cluster that are alive. Raises Unavailable and AcmeManagerError."""
-        found = msgspec.json.decode(self._ask("GET", "/ring"), type=_Ring).shards
-        return [one for one in found if one.state in _ALIVE]
+        """Return the live nodes of this node's cluster. Raises Unavailable and AcmeManagerError."""
+        members = msgspec.json.decode(self._ask("GET", "/ring"), type=_Ring).shards
+        return [member for member in members if member.state in _ALIVE]
 
     def take(self, id: str) -> str:
-        """Take an invitation, which works once. Raises what `members` does."""
+        """Fetch an encrypted invitation, which works only once. Raises Unavailable and AcmeManagerError."""
         return self._ask("POST", f"/api/v1/invitation/{id}").decode()
 
     def _ask(self, method: str, path: str) -> bytes:
-        response, trouble = self._request(method, path)
+        response, error_message = self._request(method, path)
         if response is None:
             raise Unavailable(
-                f"{self.url} can't be reached: {trouble}. Check the address, and that ACME Manager is running on that "
-                "node"
+                f"{self.url} can't be reached: {error_message}. Check the address, and that ACME Manager is running "
+                "on that node"
             )
         if response.is_success:
             return response.content
@@ -83,38 +87,44 @@ class OtherNode:
         )
 
     def _request(self, method: str, path: str) -> tuple[httpx.Response | None, str]:
-        """Return the response, or why there is none. A node with TLS alone answers plain requests with an error."""
-        response, trouble = None, ""
+        """Try each candidate URL, and return the response (None if there is none) and the first connection error.
+
+        An error status doesn't end the search, because a TLS-only node answers plain requests with an error.
+        """
+        response = None
+        error_message = ""
         with httpx.Client(verify=False, trust_env=False, timeout=_PATIENCE) as client:  # noqa: S501 see above
             for url in self._ways:
                 try:
-                    found = client.request(method, f"{url}{path}")
+                    candidate_response = client.request(method, f"{url}{path}")
                 except httpx.HTTPError as error:
-                    trouble = trouble or str(error)
+                    error_message = error_message or str(error)
                     continue
-                if response is None or found.is_success:
-                    response, self.url = found, url
-                if found.is_success:
+                if response is None or candidate_response.is_success:
+                    response = candidate_response
+                    self.url = url
+                if candidate_response.is_success:
                     self._ways = [url]
                     break
-        return response, trouble
+        return response, error_message
 
 
 def has_tls(host: str) -> bool:
-    """Return whether a node answers there with TLS."""
+    """Return True if a node at this address responds over TLS."""
     node = OtherNode(host)
     with suppress(AcmeManagerError):
         return bool(node.members()) and node.url.startswith("https:")
     return False
 
 
-_LARGEST = 1 << 18  # bytes; a file that the configuration names, such as a CA bundle
+_LARGEST = 1 << 18  # for a file that the configuration names, such as a CA bundle
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
-    """The files of a node. `others` are those in the same folder that the first two name, by their relative paths.
+    """The configuration files that an invitation carries to a new node.
 
-    `flags` are those of the service that all nodes need. `elsewhere` are further files, which people have to copy.
+    `others` has the files in the configuration directory that `config` and `env` refer to, by relative path. `flags`
+    are the service flags that all nodes need. `elsewhere` lists further files, which the administrator must copy.
     """
 
     folder: str
@@ -131,30 +141,35 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         env = read_text(places.env) if places.env.exists() else ""
         flags = shared(places.service_flags())
         texts = [text for _, text in texts_in(config.content)]
-        texts += [*dotenv.parse(env).values(), *(one.rpartition("=")[2] for one in flags)]
-        named = sorted({Path(text.removeprefix("file:")) for text in texts if text.removeprefix("file:")[:1] == "/"})
-        files = [one for one in named if _is_file(one)]
-        inside = [one for one in files if one.is_relative_to(places.folder) and one.stat().st_size < _LARGEST]
+        texts += [*dotenv.parse(env).values(), *(word.rpartition("=")[2] for word in flags)]
+        referenced_paths = sorted(
+            {Path(text.removeprefix("file:")) for text in texts if text.removeprefix("file:")[:1] == "/"}
+        )
+        files = [path for path in referenced_paths if _is_file(path)]
+        bundled_files = [
+            path for path in files if path.is_relative_to(places.folder) and path.stat().st_size < _LARGEST
+        ]
         return cls(
             folder=str(places.folder),
             config=config.raw,
             env=env.encode(),
-            others={str(one.relative_to(places.folder)): one.read_bytes() for one in inside},
+            others={str(path.relative_to(places.folder)): path.read_bytes() for path in bundled_files},
             flags=flags,
-            elsewhere=[str(one) for one in (*files, *places.drop_ins()) if one not in inside],
+            elsewhere=[str(path) for path in (*files, *places.drop_ins()) if path not in bundled_files],
         )
 
     def flags_in(self, places: Places) -> list[str]:
-        """Return the flags, which then name this node's folder."""
-        return [one.replace(f"{self.folder}/", f"{places.folder}/") for one in self.flags]
+        """Return the flags, with paths in the inviting node's directory changed to this node's directory."""
+        return [word.replace(f"{self.folder}/", f"{places.folder}/") for word in self.flags]
 
     def unpack(self, places: Places) -> list[Path]:
-        """Write the files, and return their paths. Those that name the other node's folder then name this one's.
+        """Write the files and return their paths. References to the inviting node's directory are rewritten.
 
-        Raises Conflict, and writes none, if there is another file in the place of one.
+        Raises Conflict, before writing any file, if a file with different content would be overwritten.
         """
-        old, new = f"{self.folder}/".encode(), f"{places.folder}/".encode()
-        written = []
+        source_prefix = f"{self.folder}/".encode()
+        target_prefix = f"{places.folder}/".encode()
+        files = []
         for name, content in self.others.items():
             path = places.folder / name
             if not path.resolve().is_relative_to(places.folder.resolve()):
@@ -165,21 +180,24 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
                     "code",
                 )
             path.parent.mkdir(parents=True, exist_ok=True)
-            written.append((path, content))
-        written += [(places.env, self.env.replace(old, new)), (places.config, self.config.replace(old, new))]
-        taken = [str(path) for path, content in written if path.exists() and path.read_bytes() != content]
-        if taken:
+            files.append((path, content))
+        files += [
+            (places.env, self.env.replace(source_prefix, target_prefix)),
+            (places.config, self.config.replace(source_prefix, target_prefix)),
+        ]
+        conflicting_paths = [str(path) for path, content in files if path.exists() and path.read_bytes() != content]
+        if conflicting_paths:
             raise Conflict(
-                f"{', '.join(taken)} would be overwritten: move the files away, then run "
+                f"{', '.join(conflicting_paths)} would be overwritten: move the files away, then run "
                 "`acme-manager-server invite` on a running node, and join with the new invitation"
             )
-        for path, content in written:
+        for path, content in files:
             write(path, content)
-        return [path for path, _ in written]
+        return [path for path, _ in files]
 
 
 def _is_file(path: Path) -> bool:
     try:
         return path.is_file()
-    except OSError:  # it is a text of another kind, which is too long for a path
+    except OSError:  # a string that is not a path may be too long to be one
         return False

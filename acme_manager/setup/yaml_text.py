@@ -1,4 +1,4 @@
-"""Changes to single values in the text of a YAML file. Everything else stays as it is, comments included."""
+"""Edits single values in the text of a YAML file, preserving everything else, including comments."""
 
 from __future__ import annotations
 
@@ -17,40 +17,43 @@ _NULL = "tag:yaml.org,2002:null"
 
 
 def with_value(text: str, steps: Steps, value: Any) -> str:
-    """Return the text with a value at a path, in the place of the one that is there. A number is a place in a list.
+    """Return the text with the value at `key_path` set or replaced. An integer in the path is a list index.
 
-    Raises InvalidRequest if the file is written in a way that this can't change.
+    Raises InvalidRequest if the file's YAML style prevents a safe edit.
     """
     return _checked(text, _replaced(text, steps, value), steps, value)
 
 
 def with_item(text: str, steps: Steps, item: Any) -> str:
-    """Return the text with one more item in the list at a path. Raises InvalidRequest as above."""
-    old = _at(yaml.safe_load(text), steps)
+    """Return the text with an item appended to the list at `key_path`. Raises InvalidRequest if that is unsafe."""
+    existing_items = _at(yaml.safe_load(text), steps)
     node = _find(text, steps)
     if not isinstance(node, yaml.SequenceNode) or not node.value:
         return with_value(text, steps, [item])
-    return _checked(text, _inserted(text, node, _inline(item), _inline(item)), steps, [*(old or ()), item])
+    return _checked(text, _inserted(text, node, _inline(item), _inline(item)), steps, [*(existing_items or ()), item])
 
 
 def with_block_item(text: str, steps: Steps, item: dict[str, Any]) -> str:
-    """Like `with_item`, but in block style, so that people can append further items. A flow list keeps its style."""
+    """Append a list item in block style, so that users can easily add more. An existing flow list keeps its style."""
     if _find(text, steps) is None:
         text = with_value(text, steps, None)
-    node, parent = _find(text, steps), _find(text, steps[:-1])
+    node = _find(text, steps)
+    parent = _find(text, steps[:-1])
     if isinstance(node, yaml.SequenceNode) and node.value:
         items = [*_at(yaml.safe_load(text), steps), item]
         return _checked(text, _inserted(text, node, _item_lines(item).removeprefix("- "), _inline(item)), steps, items)
     if node is None or not isinstance(parent, yaml.MappingNode) or parent.flow_style:
         return with_value(text, steps, [item])
-    start, end = node.start_mark.index, _end(node)  # of `[]`, `null` or nothing
+    # remove the empty value: `[]`, `null` or nothing
+    start = node.start_mark.index
+    end = _end(node)
     head = text[:start].rstrip(" ")
     lines = _indented(_item_lines(item), parent.value[0][0].start_mark.column + 2)
     return _checked(text, _after_line(head + text[end:], len(head), lines), steps, [item])
 
 
 def without_key(text: str, steps: Steps) -> str:
-    """Return the text without the key at a path, whose mapping must have other keys. Raises InvalidRequest as above."""
+    """Return the text without the key at `key_path`, whose mapping must have other keys. Raises InvalidRequest."""
     parent = _find(text, steps[:-1])
     mapping = _at(yaml.safe_load(text), steps[:-1])
     pairs = parent.value if isinstance(parent, yaml.MappingNode) else []
@@ -59,9 +62,11 @@ def without_key(text: str, steps: Steps) -> str:
     if steps[-1] in keys:
         index = keys.index(steps[-1])
         if index == 0:
-            start, end = pairs[0][0].start_mark.index, pairs[1][0].start_mark.index
+            start = pairs[0][0].start_mark.index
+            end = pairs[1][0].start_mark.index
         elif isinstance(parent, yaml.MappingNode) and parent.flow_style:
-            start, end = _end(pairs[index - 1][1]), _end(pairs[index][1])
+            start = _end(pairs[index - 1][1])
+            end = _end(pairs[index][1])
         else:
             start = text.rfind("\n", 0, pairs[index][0].start_mark.index) + 1
             end = text.find("\n", _end(pairs[index][1]) - 1) + 1 or len(text)
@@ -75,14 +80,18 @@ def _item_lines(item: Any) -> str:
 
 
 def _checked(before: str, after: str, steps: Steps, value: Any) -> str:
-    """Make sure that the text has changed in nothing else. An alias, for instance, would change in two places."""
-    wanted = inner = copy(yaml.safe_load(before) or {})
+    """Return `after` with the original line endings, or raise InvalidRequest if any other value has changed.
+
+    For example, editing an aliased value would change the document in two places.
+    """
+    expected = copy(yaml.safe_load(before) or {})
+    parent = expected
     for step in steps[:-1]:
-        inner[step] = copy(_at(inner, (step,)) or {})
-        inner = inner[step]
-    inner[steps[-1]] = value
+        parent[step] = copy(_at(parent, (step,)) or {})
+        parent = parent[step]
+    parent[steps[-1]] = value
     with suppress(yaml.YAMLError):
-        if yaml.safe_load(after) == wanted:
+        if yaml.safe_load(after) == expected:
             return re.sub("(?<!\r)\n", "\r\n", after) if "\r\n" in before else after
     raise InvalidRequest(
         "can't be updated automatically, so the configuration file was not changed. Rewrite this setting without a "
@@ -92,26 +101,28 @@ def _checked(before: str, after: str, steps: Steps, value: Any) -> str:
 
 
 def _replaced(text: str, steps: Steps, value: Any) -> str:
+    """Write the value below the longest existing prefix of `key_path`, without verifying the result."""
     for length in range(len(steps), 0, -1):
-        found = _find(text, steps[:length])
-        if found is None:
+        node = _find(text, steps[:length])
+        if node is None:
             continue
-        rest = _nested(steps[length:], value)
-        if length < len(steps) and isinstance(found, yaml.MappingNode) and found.value:
-            return _inserted(text, found, as_lines(rest), _inline(rest)[1:-1])
-        start, end = found.start_mark.index, _end(found)
-        if length < len(steps) and found.tag == _NULL and start == end:  # a key without a value
+        nested_value = _nested(steps[length:], value)
+        if length < len(steps) and isinstance(node, yaml.MappingNode) and node.value:
+            return _inserted(text, node, as_lines(nested_value), _inline(nested_value)[1:-1])
+        start = node.start_mark.index
+        end = _end(node)
+        if length < len(steps) and node.tag == _NULL and start == end:  # a key without a value
             parent = _find(text, steps[: length - 1])
             assert isinstance(parent, yaml.MappingNode)
             column = int(parent.value[0][0].start_mark.column)
-            return _after_line(text, end, _indented(as_lines(rest), column + 2))
-        blank = " " if start == end else ""
-        return text[:start] + blank + _inline(rest) + text[end:]
-    whole = yaml.compose(text, yaml.SafeLoader)
-    rest = _nested(steps, value)
-    if isinstance(whole, yaml.MappingNode) and whole.value:
-        return _inserted(text, whole, as_lines(rest), _inline(rest)[1:-1])
-    return text + ("" if not text or text.endswith("\n") else "\n") + as_lines(rest)
+            return _after_line(text, end, _indented(as_lines(nested_value), column + 2))
+        separator = " " if start == end else ""
+        return text[:start] + separator + _inline(nested_value) + text[end:]
+    root = yaml.compose(text, yaml.SafeLoader)
+    nested_value = _nested(steps, value)
+    if isinstance(root, yaml.MappingNode) and root.value:
+        return _inserted(text, root, as_lines(nested_value), _inline(nested_value)[1:-1])
+    return text + ("" if not text or text.endswith("\n") else "\n") + as_lines(nested_value)
 
 
 def _nested(steps: Steps, value: Any) -> Any:
@@ -122,8 +133,8 @@ def _nested(steps: Steps, value: Any) -> Any:
 
 def _at(content: Any, steps: Steps) -> Any:
     for step in steps:
-        known = dict(enumerate(content)) if isinstance(content, list) else content
-        content = known.get(step) if isinstance(known, dict) else None
+        children = dict(enumerate(content)) if isinstance(content, list) else content
+        content = children.get(step) if isinstance(children, dict) else None
     return content
 
 
@@ -134,12 +145,12 @@ def _find(text: str, steps: Steps) -> yaml.Node | None:
             node = node.value[step]
             continue
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
-        node = next((inner for key, inner in pairs if key.value == step), None)
+        node = next((child for key, child in pairs if key.value == step), None)
     return node
 
 
 def _inserted(text: str, node: yaml.CollectionNode, block: str, inline: str) -> str:
-    """Add an entry after the last one of a mapping or a list, which is not empty."""
+    """Return the text with an entry added after the last entry of a non-empty mapping or list."""
     if node.flow_style:
         end = _end_of_last(node)
         return f"{text[:end]}, {inline}{text[end:]}"
@@ -148,8 +159,8 @@ def _inserted(text: str, node: yaml.CollectionNode, block: str, inline: str) -> 
 
 
 def _after_line(text: str, at: int, lines: str) -> str:
-    """Insert whole lines after the one that ends at or after a place."""
-    if at and text[at - 1] == "\n":  # the end of a text of several lines
+    """Insert whole lines after the line that ends at or after `offset`."""
+    if at and text[at - 1] == "\n":  # the end of a multi-line scalar
         return text[:at] + lines + text[at:]
     end = text.find("\n", at) + 1
     return text[:end] + lines + text[end:] if end else f"{text}\n{lines}"
@@ -160,7 +171,7 @@ def _indented(block: str, column: int) -> str:
 
 
 def _end(node: yaml.Node) -> int:
-    """Return where a value ends. PyYAML's own mark comes after the comments that follow."""
+    """Return the offset at which a value ends. PyYAML's end mark would include the comments that follow."""
     if isinstance(node, yaml.CollectionNode) and not node.flow_style and node.value:
         return _end_of_last(node)
     return int(node.end_mark.index)
@@ -172,7 +183,7 @@ def _end_of_last(node: yaml.CollectionNode) -> int:
 
 
 def _inline(value: Any) -> str:
-    """Return a value on one line, as it can also be in a list."""
+    """Return a value as one line of YAML that is also valid inside a flow list."""
     return _dumped([value])[1:-1]
 
 
@@ -182,13 +193,13 @@ def _dumped(value: Any) -> str:
 
 
 def as_lines(value: Any) -> str:
-    """Return a value as lines. Lists stay on one."""
+    """Return a value as YAML with mappings in block style. Each list stays on one line."""
     if not isinstance(value, dict):
         return _inline(value)
     lines = []
-    for key, inner in value.items():
-        if isinstance(inner, dict) and inner:
-            lines += [f"{_inline(key)}:", _indented(as_lines(inner), 2).rstrip("\n")]
+    for key, child in value.items():
+        if isinstance(child, dict) and child:
+            lines += [f"{_inline(key)}:", _indented(as_lines(child), 2).rstrip("\n")]
         else:
-            lines.append(f"{_inline(key)}: {_dumped(inner)}")
+            lines.append(f"{_inline(key)}: {_dumped(child)}")
     return "\n".join(lines) + "\n"

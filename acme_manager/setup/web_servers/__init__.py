@@ -1,1 +1,1 @@
-"""The web servers of a host: which one is there, and what in its files makes it serve a certificate."""
+"""Detects a host's web servers, and edits their configuration to serve a certificate."""

@@ -1,4 +1,4 @@
-"""Apache: its virtual hosts. One without TLS gets a twin with it, as Apache has one port for each."""
+"""Edits Apache's virtual hosts to serve a certificate. A plain virtual host is copied, as TLS needs another port."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ _CERTIFICATE = re.compile(r'^[ \t]*SSLCertificateFile[ \t]+("[^"\n]*"|\S+)', re.
 _KEY = re.compile(r'^[ \t]*SSLCertificateKeyFile[ \t]+("[^"\n]*"|\S+)', re.MULTILINE | re.IGNORECASE)
 _CHAIN = re.compile(r"^[ \t]*SSLCertificateChainFile\b", re.MULTILINE | re.IGNORECASE)
 _REDIRECT = re.compile(r"^[ \t]*(?:Redirect|RewriteRule)\b[^\n]*https:", re.MULTILINE | re.IGNORECASE)
-_RED_HAT, _ENABLED = Path("/etc/httpd"), Path("/etc/apache2")
+_RED_HAT = Path("/etc/httpd")
+_ENABLED = Path("/etc/apache2")
 
 
 class _Site(msgspec.Struct, frozen=True):
@@ -48,39 +49,44 @@ class _Site(msgspec.Struct, frozen=True):
 
 
 def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE_ALL) -> Change:
-    """Return what has Apache serve these names with a certificate and its key. Raises WebServerRefused."""
-    program = "httpd" if _RED_HAT.is_dir() else "apachectl"  # which only starts and stops it on Red Hat
+    """Return the change that makes Apache serve these names with a certificate and key. Raises WebServerRefused."""
+    program = "httpd" if _RED_HAT.is_dir() else "apachectl"  # Red Hat's apachectl only starts and stops Apache
     sites = _sites(run([program, "-t", "-D", "DUMP_VHOSTS"]))
-    own = [one for one in sites if any(covers(names, name) for name in one.names)]
-    port, lines = "443", f"\tSSLCertificateFile {paths[0]}\n\tSSLCertificateKeyFile {paths[1]}\n"
+    matching_sites = [site for site in sites if any(covers(names, name) for name in site.names)]
+    port = "443"
+    new_directives = f"\tSSLCertificateFile {paths[0]}\n\tSSLCertificateKeyFile {paths[1]}\n"
     previous: list[SiteCertificate] = []
-    if encrypted := [one for one in own if _WITH_TLS.search(one.text)]:
-        served = [name for one in encrypted for name in one.names]
-        require_all(served, names, f"a separate virtual host in {encrypted[0].path}")
+    tls_sites = [site for site in matching_sites if _WITH_TLS.search(site.text)]
+    if tls_sites:
+        served = [name for site in tls_sites for name in site.names]
+        require_all(served, names, f"a separate virtual host in {tls_sites[0].path}")
         changed = {}
-        for tls_site in encrypted:
+        for tls_site in tls_sites:
             reviewed = policy.review(_certificate_files(tls_site), paths[0], names)
             previous += reviewed
-            changed[tls_site] = _with_certificate(tls_site, lines, paths[0], reviewed)
-        port = next(iter(re.findall(r":(\d+)(?=[\s>])", encrypted[0].text.partition("\n")[0])), port)
+            changed[tls_site] = _with_certificate(tls_site, new_directives, paths[0], reviewed)
+        start_tag = tls_sites[0].text.partition("\n")[0]
+        port = next(iter(re.findall(r":(\d+)(?=[\s>])", start_tag)), port)
     else:
-        plain = own or [one for one in sites if not one.names] or sites[:1]
-        site = next((one for one in plain if not _REDIRECT.search(one.text)), None)
+        plain_sites = matching_sites or [site for site in sites if not site.names] or sites[:1]
+        site = next((candidate for candidate in plain_sites if not _REDIRECT.search(candidate.text)), None)
         if site is None:
             raise WebServerRefused(
                 f"Apache has no virtual host for {names[0]} that does more than redirect: add one that serves the "
                 "site, and run the install command again"
             )
-        head, rest = site.text.split("\n", 1)
-        begin = _BEGIN.sub(lambda one: f"<VirtualHost {_PORT.sub(':443', one[1].strip())}>", head)
-        if not own:
-            main = names[0].replace("*", "www")  # only an alias can have an asterisk
-            lines += f"\tServerName {main}\n" + "".join(f"\tServerAlias {one}\n" for one in names if one != main)
-            rest = _FILES.sub("", _NAMES.sub("", rest))
-        on = "" if _WITH_TLS.search(rest) else "\tSSLEngine on\n"
-        changed = {site: f"{site.text.rstrip()}\n\n{begin}\n{lines}{on}{rest}"}
+        head, body = site.text.split("\n", 1)
+        tls_start_tag = _BEGIN.sub(lambda tag: f"<VirtualHost {_PORT.sub(':443', tag[1].strip())}>", head)
+        if not matching_sites:
+            server_name = names[0].replace("*", "www")  # only an alias can have an asterisk
+            new_directives += f"\tServerName {server_name}\n" + "".join(
+                f"\tServerAlias {name}\n" for name in names if name != server_name
+            )
+            body = _FILES.sub("", _NAMES.sub("", body))
+        engine_directive = "" if _WITH_TLS.search(body) else "\tSSLEngine on\n"
+        changed = {site: f"{site.text.rstrip()}\n\n{tls_start_tag}\n{new_directives}{engine_directive}{body}"}
     texts = {site.path: text_of(site.path) for site in changed}
-    for site in sorted(changed, key=lambda one: -one.start):  # so that places before it stay
+    for site in sorted(changed, key=lambda site: -site.start):  # from the end, so that earlier offsets stay valid
         text = texts[site.path]
         texts[site.path] = text[: site.start] + changed[site] + text[site.start + len(site.text) :]
     return Change(
@@ -97,11 +103,12 @@ def _certificate_files(site: _Site) -> Sequence[Path]:
 
 
 def _with_certificate(site: _Site, new_lines: str, new_file: str, reviewed: Sequence[SiteCertificate]) -> str:
-    """Return the virtual host with the new certificate, and of the others only those that stay.
+    """Return the virtual host's text with the new certificate, and only the other certificates marked as staying.
 
     Raises WebServerRefused if a certificate that stays depends on a separate chain file.
     """
-    files, keys = _CERTIFICATE.findall(site.text), _KEY.findall(site.text)
+    files = _CERTIFICATE.findall(site.text)
+    keys = _KEY.findall(site.text)
     blocks = [] if new_file in files else [new_lines]
     for index, certificate in enumerate(reviewed):
         if files[index] == new_file and new_lines not in blocks:
@@ -121,9 +128,10 @@ def _with_certificate(site: _Site, new_lines: str, new_file: str, reviewed: Sequ
 
 
 def _module() -> str:
+    """Return the name of the TLS module for `a2enmod`. Raises WebServerRefused if the user must enable it manually."""
     if found("a2enflag"):
-        way = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
-        raise WebServerRefused(f"Apache has no TLS yet: run `{way}` as root, then run the install command again")
+        commands = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
+        raise WebServerRefused(f"Apache has no TLS yet: run `{commands}` as root, then run the install command again")
     if not found("a2enmod"):
         raise WebServerRefused(
             "Apache has no TLS yet: install mod_ssl, restart httpd, and run the install command again"
@@ -132,10 +140,10 @@ def _module() -> str:
 
 
 def without_modules(names: Sequence[str], reloading: Sequence[str]) -> None:
-    """Take these modules away again, unless another site has TLS by now, or another module needs them."""
+    """Disable these modules, unless a site uses TLS by now or another module depends on them."""
     sites = _ENABLED.glob("sites-enabled/*")
-    if names and not any(_WITH_TLS.search(text_of(one)) for one in sites if one.is_file()):
-        for name in (*names, *names):  # one may need another
+    if names and not any(_WITH_TLS.search(text_of(site_file)) for site_file in sites if site_file.is_file()):
+        for name in (*names, *names):  # twice, because modules may depend on each other
             with suppress(CommandFailed):
                 run(["a2dismod", "-q", name])
         run(reloading)
@@ -146,7 +154,8 @@ def _sites(listed: str) -> list[_Site]:
     for name, line in dict.fromkeys(_PLACE.findall(listed)):
         text = text_of(Path(name))
         start = sum(map(len, text.splitlines(keepends=True)[: int(line) - 1]))
-        if end := _END.search(text, start):
+        end = _END.search(text, start)
+        if end:
             sites.append(_Site(Path(name), start, text[start : end.end()]))
     return sites
 

@@ -1,4 +1,4 @@
-"""Caddy: the `tls` line of a site, in the file that its package uses."""
+"""Edits the `tls` directive of a site in the Caddyfile of Caddy's package."""
 
 from __future__ import annotations
 
@@ -25,32 +25,34 @@ _TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]
 
 
 def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE_ALL) -> Change:
-    """Return what has Caddy serve these names with a certificate and its key. Raises WebServerRefused."""
-    text, line = text_of(CONFIG), f"\ttls {' '.join(paths)}\n"
+    """Return the change that makes Caddy serve these names with a certificate and key. Raises WebServerRefused."""
+    text = text_of(CONFIG)
+    line = f"\ttls {' '.join(paths)}\n"
     sites = list(_SITE.finditer(text))
     previous: list[SiteCertificate] = []
-    if own := [one for one in sites if any(covers(names, _host(address)) for address in _listed(one))]:
-        served = [_host(address) for one in own for address in _listed(one)]
+    matching_sites = [site for site in sites if any(covers(names, _host(address)) for address in _listed(site))]
+    if matching_sites:
+        served = [_host(address) for site in matching_sites for address in _listed(site)]
         require_all(served, names, f"a separate site in {CONFIG}")
         after = text
-        for site in reversed(own):  # from the end, so that earlier offsets stay valid
-            present = list(_TLS_FILES.finditer(site["body"]))
-            reviewed = policy.review((Path(directive["certificate"]) for directive in present), paths[0], names)
+        for site in reversed(matching_sites):  # from the end, so that earlier offsets stay valid
+            tls_directives = list(_TLS_FILES.finditer(site["body"]))
+            reviewed = policy.review((Path(directive["certificate"]) for directive in tls_directives), paths[0], names)
             previous += reviewed
             lines = [
                 directive[0]
-                for directive, certificate in zip(present, reviewed, strict=True)
+                for directive, certificate in zip(tls_directives, reviewed, strict=True)
                 if certificate.stays or directive[0] == line
             ]
             body = "".join(lines if line in lines else [line, *lines]) + _TLS.sub("", site["body"])
             after = after[: site.start("body")] + body + after[site.end("body") :]
     else:
-        plain = next((one for one in sites if _listed(one) in (["http://"], [":80"])), None)
-        if plain is None:
+        plain_site = next((site for site in sites if _listed(site) in (["http://"], [":80"])), None)
+        if plain_site is None:
             raise WebServerRefused(
                 f"{CONFIG} has no site for {names[0]} or for `:80`: add one, and run the install command again"
             )
-        after = f"{text.rstrip()}\n\n{', '.join(names)} {{\n{line}{plain['body']}}}\n"
+        after = f"{text.rstrip()}\n\n{', '.join(names)} {{\n{line}{plain_site['body']}}}\n"
     return Change(edits=edited({CONFIG: after}), check="127.0.0.1:443", previous=others_than(paths[0], previous))
 
 
@@ -67,7 +69,7 @@ WEB_SERVER = WebServer(
     program="caddy",
     names=["caddy"],
     test=["caddy", "validate", "--config", str(CONFIG)],
-    # Without `--force`, it keeps old certificates while its configuration is the same.
+    # Without `--force`, Caddy keeps the old certificates if its configuration is unchanged.
     reload=["caddy", "reload", "--config", str(CONFIG), "--force"],
     find=find,
 )

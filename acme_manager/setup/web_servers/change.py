@@ -1,4 +1,4 @@
-"""Changes to the files of a web server: shown first, and undone as a whole if the server does not accept them."""
+"""Changes to a web server's files: previewed first, and rolled back completely if the web server rejects them."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ UNLESS_STOPPED = "try-reload-or-restart"  # a stopped web server reads its files
 
 
 class WebServerRefused(AcmeManagerError):
-    """A web server can't be set up by us; the message says why."""
+    """The web server can't be configured automatically; the message says why."""
 
 
 class Edit(msgspec.Struct, frozen=True, kw_only=True):
-    """A file before and after."""
+    """The content of a file before and after a change."""
 
     path: Path
     before: str
@@ -31,19 +31,20 @@ class Edit(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def difference(self) -> str:
-        """The changed lines, each with a few around it."""
-        old, new = self.before.splitlines(), self.after.splitlines()
+        """The changed lines, with one line of context."""
+        old = self.before.splitlines()
+        new = self.after.splitlines()
         return "\n".join(line for line in list(unified_diff(old, new, lineterm="", n=1))[2:] if line[:2] != "@@")
 
 
 def edited(texts: Mapping[Path, str]) -> Sequence[Edit]:
-    """Return what gives files these texts; nothing for those that have them already."""
+    """Return the edits that give the files these texts, omitting files that are unchanged."""
     edits = [Edit(path=path, before=text_of(path), after=text) for path, text in texts.items()]
-    return [one for one in edits if one.after != one.before]
+    return [edit for edit in edits if edit.after != edit.before]
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """What makes a server use a certificate, and where it serves that from then on: `host:port`.
+    """The edits that make a web server use a certificate, and the `host:port` at which it then serves it.
 
     `module` is an Apache module to enable. `previous` lists the other certificates that the changed sites had.
     """
@@ -55,10 +56,11 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WebServer(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of web server. `test` checks its files, `reload` is for hosts without systemd.
+    """Detects, configures and reloads one kind of web server.
 
-    `names` are those of its process and its service, which differ between systems. `find` returns the change that has
-    it serve some domains with some files; it raises WebServerRefused.
+    `test_command` validates the configuration, and `reload_command` is for hosts without systemd. `process_names` are
+    the names of the process and the service, which differ between systems. `plan_change` returns the change that serves
+    some domains with some files; it raises WebServerRefused.
     """
 
     facts: ServerKind
@@ -70,25 +72,25 @@ class WebServer(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_here(self) -> bool:
-        """Whether this host has it."""
+        """Whether the web server is installed on this host."""
         return found(self.program) is not None
 
     @property
     def is_running(self) -> bool:
-        """Whether it runs here."""
+        """Whether a process of the web server is running on this host."""
         return any(_name_of(process) in self.names for process in Path("/proc").glob("[0-9]*"))
 
     def reloading(self, verb: str = "reload") -> Sequence[str]:
-        """Return the command that has it read its files again; `verb` is for systemctl."""
+        """Return the command that makes the web server reload its configuration."""
         if not SYSTEMD.is_dir():
             return self.reload
         shipped = (name for name in self.names if (_UNITS / f"{name}.service").exists())
         return ["systemctl", verb, next(shipped, self.names[0])]
 
     def apply(self, change: Change) -> None:
-        """Write the files, and have the server read them. If it does not accept them, they are as before.
+        """Write the files and reload the web server. If the web server rejects them, restore the previous files.
 
-        Raises CommandFailed and OSError.
+        Raises HostCommandFailed and OSError.
         """
         try:
             for edit in change.edits:
@@ -111,8 +113,9 @@ def others_than(path: str, certificates: Iterable[SiteCertificate]) -> Sequence[
 
 
 def require_all(served: Iterable[str], names: Sequence[str], apart: str) -> None:
-    """Raise WebServerRefused if a site that is to get a certificate for some names serves others, too."""
-    if others := sorted({one for one in served if not covers(names, one)}):
+    """Raise WebServerRefused if a site also serves names that the new certificate doesn't cover."""
+    others = sorted({name for name in served if not covers(names, name)})
+    if others:
         raise WebServerRefused(
             f"one site serves {names[0]} together with {', '.join(others)}, which this certificate lacks: request a "
             f"certificate for all of these names, or move the other names to {apart}"
@@ -122,10 +125,10 @@ def require_all(served: Iterable[str], names: Sequence[str], apart: str) -> None
 def _name_of(process: Path) -> str:
     try:
         return (process / "comm").read_text().strip()
-    except OSError:  # it has ended
+    except OSError:  # the process has exited
         return ""
 
 
 def text_of(path: Path) -> str:
-    """Return a file as it is, whatever its encoding and its line ends."""
+    """Return a file's text, preserving its line endings and any bytes that are not UTF-8."""
     return path.read_bytes().decode("utf-8", "surrogateescape")

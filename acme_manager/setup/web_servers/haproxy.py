@@ -1,4 +1,4 @@
-"""HAProxy: the `bind` line that serves a certificate, in the file that Debian's and Red Hat's packages use."""
+"""Edits a `bind` line to serve a certificate, in the HAProxy configuration file of Debian's and Red Hat's packages."""
 
 from __future__ import annotations
 
@@ -12,23 +12,28 @@ from acme_manager.setup.web_servers.key_types import REPLACE_ALL, KeyPolicy, Sit
 
 CONFIG = Path("/etc/haproxy/haproxy.cfg")
 _BIND = re.compile(r"^(?P<margin>[ \t]*)bind[ \t]+(?P<address>\S*):(?P<port>\d+)\b(?P<rest>[^\n]*)$", re.MULTILINE)
-_EVERYWHERE = {"", "*", "0.0.0.0", "::", "[::]"}  # noqa: S104 as people write it
+_EVERYWHERE = {"", "*", "0.0.0.0", "::", "[::]"}  # noqa: S104 only compared, not bound
 _CERTIFICATE = re.compile(r"\b(?P<kind>crt|crt-list)[ \t]+(?P<place>\S+)")
-_LISTED = re.compile(r"^[ \t]*([^\s#\[]+)", re.MULTILINE)  # in the file of a `crt-list`: a certificate, then options
+_LISTED = re.compile(r"^[ \t]*([^\s#\[]+)", re.MULTILINE)  # each line has a certificate, then options
 
 
 def find(names: Sequence[str], paths: Sequence[str], policy: KeyPolicy = REPLACE_ALL) -> Change:
-    """Return what has HAProxy serve these names with a combined file. Raises WebServerRefused."""
-    text, (path,) = text_of(CONFIG), paths
+    """Return the change that makes HAProxy serve these names with a combined PEM file. Raises WebServerRefused."""
+    text = text_of(CONFIG)
+    (path,) = paths
     binds = list(_BIND.finditer(text))
     previous: Sequence[SiteCertificate] = ()
-    if encrypted := next((one for one in binds if re.search(r"\bssl\b", one["rest"])), None):
-        bind, port = encrypted, encrypted["port"]
+    tls_bind = next((match for match in binds if re.search(r"\bssl\b", match["rest"])), None)
+    plain_bind = next((match for match in binds if match["port"] == "80"), None)
+    if tls_bind:
+        bind = tls_bind
+        port = bind["port"]
         after, previous = _with_file(text, bind, path, names, policy)
-    elif plain := next((one for one in binds if one["port"] == "80"), None):
-        bind, port = plain, "443"
-        line = f"{plain['margin']}bind {plain['address']}:{port} ssl crt {path}"
-        after = f"{text[: plain.end()]}\n{line}{text[plain.end() :]}"
+    elif plain_bind:
+        bind = plain_bind
+        port = "443"
+        line = f"{bind['margin']}bind {bind['address']}:{port} ssl crt {path}"
+        after = f"{text[: bind.end()]}\n{line}{text[bind.end() :]}"
     else:
         raise WebServerRefused(
             f"{CONFIG} has no `bind` on port 80 or with `ssl`: add a frontend, and run the install command again"
@@ -48,38 +53,40 @@ def _with_file(
     options = list(_CERTIFICATE.finditer(bind["rest"]))
     if any(path in _places_of(option) for option in options):
         return text, ()
-    rivals = {option: files for option in options if (files := _files_for(option, names))}
-    reviewed = policy.review(dict.fromkeys(file for files in rivals.values() for file in files), path, names)
+    files_by_option = {option: _files_for(option, names) for option in options}
+    competing = {option: files for option, files in files_by_option.items() if files}
+    reviewed = policy.review(dict.fromkeys(file for files in competing.values() for file in files), path, names)
     by_path = {certificate.path: certificate for certificate in reviewed}
-    outdated = [option for option, files in rivals.items() if not all(by_path[file].stays for file in files)]
+    outdated = [option for option, files in competing.items() if not all(by_path[file].stays for file in files)]
     if not outdated:
         end = bind.start("rest") + options[-1].end() if options else len(text[: bind.end()].rstrip())
         return f"{text[:end]} crt {path}{text[end:]}", reviewed
     for option in reversed(outdated):  # from the end, so that earlier offsets stay valid
-        single = by_path.get(Path(option["place"]))
-        is_redundant = single is not None and all(covers(names, name) for name in single.names)
+        certificate = by_path.get(Path(option["place"]))
+        is_redundant = certificate is not None and all(covers(names, name) for name in certificate.names)
         words = [f"crt {path}"] if option is outdated[0] else []
         if not is_redundant:
             words.append(option[0])
-        start, end = (bind.start("rest") + offset for offset in option.span())
+        start = bind.start("rest") + option.start()
+        end = bind.start("rest") + option.end()
         text = text[:start] + " ".join(words) + text[end:]
     return text, reviewed
 
 
 def _files_for(option: re.Match[str], names: Sequence[str]) -> Sequence[Path]:
     """Return the certificate files of a `crt` or `crt-list` that have any of the names."""
-    files = (file for place in _places_of(option) for file in _files_at(Path(place)))
+    files = (file for crt_path in _places_of(option) for file in _files_at(Path(crt_path)))
     leaves = {file: read_leaf(file) for file in files}
     return [file for file, leaf in leaves.items() if leaf and any(covers(names, str(name)) for name in leaf.names)]
 
 
 def _places_of(given: re.Match[str]) -> Sequence[str]:
-    """Return what a `crt` gives to a `bind`, or a `crt-list` in its file."""
+    """Return the path of a `crt` option, or the paths in the file of a `crt-list` option."""
     if given["kind"] == "crt":
         return [given["place"]]
     try:
         return _LISTED.findall(text_of(Path(given["place"])))
-    except OSError:  # HAProxy does not find it either
+    except OSError:  # HAProxy can't read the list either
         return ()
 
 

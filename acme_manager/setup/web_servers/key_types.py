@@ -23,7 +23,11 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeyPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """The key algorithm of the new certificate (empty if unknown), and the folder of the agent's certificates."""
+    """Decides which of a site's certificates are retained beside a new certificate.
+
+    `algorithm` is the key algorithm of the new certificate, or empty if unknown. `managed_folder` has the agent's
+    certificates.
+    """
 
     algorithm: str = ""
     managed_folder: Path | None = None
@@ -35,21 +39,21 @@ class KeyPolicy(msgspec.Struct, frozen=True, kw_only=True):
         A valid certificate of the other algorithm stays if the agent manages it, or if the site already serves both
         algorithms. A site's only certificate is replaced otherwise: nothing would renew it.
         """
-        present = [self._read(file) for file in files]
-        serves_both = len({certificate.algorithm for certificate in present if certificate.algorithm}) > 1
-        taken = {"", self.algorithm}
+        certificates = [self._read(file) for file in files]
+        serves_both = len({certificate.algorithm for certificate in certificates if certificate.algorithm}) > 1
+        covered_algorithms = {"", self.algorithm}
         reviewed = []
-        for certificate in present:
+        for certificate in certificates:
             stays = (
                 bool(self.algorithm)
-                and certificate.algorithm not in taken
+                and certificate.algorithm not in covered_algorithms
                 and certificate.path != Path(new_file)
                 and not certificate.expired
                 and share_a_name(certificate.names, names)
                 and (certificate.managed or serves_both)
             )
             if stays:
-                taken.add(certificate.algorithm)
+                covered_algorithms.add(certificate.algorithm)
             reviewed.append(msgspec.structs.replace(certificate, stays=stays))
         return reviewed
 
@@ -100,7 +104,7 @@ def share_a_name(first: Sequence[str], second: Sequence[str]) -> bool:
 
 
 def key_type_notes(previous: Iterable[SiteCertificate], algorithm: str) -> Sequence[str]:
-    """Tell the user which certificates stay beside the new one, and which clients lose access to the site."""
+    """Return notes on which certificates stay beside the new one, and which clients lose access to the site."""
     if not algorithm:
         return []
     previous = [certificate for certificate in previous if certificate.algorithm not in {"", algorithm}]
