@@ -56,9 +56,8 @@ class InstalledPackage:
         if config_flag in flag_values:
             uses_package_config = Path(flag_values[config_flag]) == package_config
         else:
-            uses_package_config = not Path(
-                package_config.name
-            ).exists()  # a file in the working directory takes precedence
+            # A configuration file in the working directory takes precedence.
+            uses_package_config = not Path(package_config.name).exists()
         if (
             not uses_package_config
             or not _is_there(package_config)

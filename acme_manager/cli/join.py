@@ -46,11 +46,9 @@ def main(words: Sequence[str]) -> int:
 def _require_nothing(places: Places) -> None:
     """Raise Conflict if this host already has a server, with the commands that retire it. Its storage is kept."""
     existing_files = [str(path) for path in (places.config, places.env, places.secret) if path.exists()]
-    steps = (
-        [f'mv {shlex.join(existing_files)} "$(mktemp -d {shlex.quote(str(places.folder))}/old-XXX)"']
-        if existing_files
-        else []
-    )
+    steps = []
+    if existing_files:
+        steps.append(f'mv {shlex.join(existing_files)} "$(mktemp -d {shlex.quote(str(places.folder))}/old-XXX)"')
     if places.has_service and run(["systemctl", "show", "-p", "MainPID", "--value", "acme-manager"]).strip() != "0":
         steps.insert(0, "systemctl stop acme-manager")
     runs_without_service = not places.has_service and in_use(places.storage)
