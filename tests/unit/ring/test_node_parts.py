@@ -152,7 +152,7 @@ def test_a_nodes_token_is_its_own_and_never_the_leaders() -> None:
     tokens = {member_registry.token_of(f"node{number}") for number in range(100)}
     assert len(tokens) == 100
     assert 0 not in tokens
-    assert member_registry.token_of("node1") == member_registry.token_of("node1")
+    assert member_registry.token_of("node1") == 0xCA12F31B  # the first four bytes of SHA-256("node1")
 
 
 def test_the_goodbye_for_serf_is_in_its_own_dialect() -> None:

@@ -322,10 +322,18 @@ async def test_metrics_show_the_record_and_nothing_where_there_is_none() -> None
 
 
 @pytest.mark.parametrize("record", [{"at": 3}, {"at": "2026-12-21T22:00:00Z", "interval": []}, {"a": "b"}])
-async def test_a_record_that_somebody_spoilt_is_ignored(record: dict[str, object]) -> None:
+async def test_an_invalid_backup_record_leaves_the_last_valid_values(record: dict[str, object]) -> None:
     storage = MemoryStorage(SystemClock())
-    await storage.put(LAST_BACKUP.at("certificates"), record, expected=0)
-    await LatestBackup(CollectorRegistry(), storage, "certificates").look()
+    registry = CollectorRegistry()
+    latest = LatestBackup(registry, storage, "certificates")
+    await storage.put(LAST_BACKUP.at("certificates"), {"at": AT.isoformat(), "interval": 60}, expected=0)
+    await latest.look()
+    await storage.put(LAST_BACKUP.at("certificates"), record, expected=1)
+    await latest.look()
+    assert latest.note is not None
+    assert (latest.note.at, latest.note.interval) == (AT, 60)
+    assert registry.get_sample_value("acme_manager_backup_last_success_timestamp_seconds") == AT.timestamp()
+    assert registry.get_sample_value("acme_manager_backup_interval_seconds") == 60
 
 
 async def test_a_first_backup_that_fails_is_noted_and_a_later_one_leaves_the_note_of_the_last() -> None:

@@ -388,11 +388,13 @@ async def test_what_another_leader_does_not_find_is_dropped() -> None:
 
 
 @pytest.mark.parametrize("leading", [True, False])
-async def test_who_has_its_state_reads_nothing(leading: bool) -> None:
+async def test_preload_skips_storage_when_state_is_loaded(leading: bool) -> None:
     async with open_world() as world:
         world.cluster.leading = leading
-        world.storage.down = StorageUnavailable("nobody should ask")
+        unused_error = StorageUnavailable("any call to storage consumes this error")
+        world.storage.fail_next = [unused_error]
         await preload(world).run()
+        assert world.storage.fail_next == [unused_error]
 
 
 WHERE = "certificates/.acme-manager/kept-entries"
