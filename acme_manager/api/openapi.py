@@ -9,7 +9,7 @@ import enum
 import functools
 import inspect
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, TypeVar
 
@@ -29,7 +29,14 @@ from acme_manager.domain.sizes import limits_of
 BEARER, API_KEY = "bearer", "apiKey"
 WRITE = (400, 401, 408, 413, 503, 504)  # problems of all that the leader does for somebody
 
+PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {}
+"""The schema name of each class that is published under another name than its own, by class name.
+
+Generated clients name their types after the schemas, so a schema keeps its name when its class is renamed.
+"""
+
 _F = TypeVar("_F", bound=Callable[..., Any])
+_REFERENCE_PREFIX = "#/components/schemas/"
 _ATTRIBUTE = "acme_manager_operation"
 _SIZED = (CertificateParams, RenewParams, TokenParams, OperationParams)
 _REQUIRED = {CertificateParams: ["domain", "issuer"], TokenParams: ["username", "scope"], Report: ["host"]}
@@ -106,14 +113,14 @@ def document(app: Quart) -> dict[str, Any]:
     types = [ProblemDocument, *(one for _, _, operation in described for one in operation.types)]
     # Schemas of equal types are equal, and there are no unhashable types (`list[…]` is hashable).
     unique = list(dict.fromkeys(types))
-    schemas, components = msgspec.json.schema_components(unique, ref_template="#/components/schemas/{name}")
+    schemas, components = _generate_schemas(unique)
     for shape, required in _REQUIRED.items():
-        components.get(shape.__name__, {})["required"] = required
+        components.get(_schema_name(shape), {})["required"] = required
     for shape, example in _EXAMPLES.items():
-        components.get(shape.__name__, {})["example"] = example
+        components.get(_schema_name(shape), {})["example"] = example
     _mark_deprecated_fields(components)
     for shape in _SIZED:
-        _add_limits(shape, components.get(shape.__name__, {}).get("properties", {}))
+        _add_limits(shape, components.get(_schema_name(shape), {}).get("properties", {}))
     for component in components.values():
         if "description" in component:  # Markdown takes the indentation of a docstring for code
             component["description"] = inspect.cleandoc(component["description"])
@@ -164,7 +171,7 @@ class _Builder(msgspec.Struct, frozen=True):
 
     def operation(self, rule: Rule, view: Callable[..., Any], operation: describe) -> dict[str, Any]:
         summary, _, description = (inspect.getdoc(view) or "").partition("\n")
-        asked = self.components[operation.query.__name__]["properties"] if operation.query else {}
+        asked = self.components[_schema_name(operation.query)]["properties"] if operation.query else {}
         place = {"in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
         built: dict[str, Any] = {
             "operationId": rule.endpoint.rpartition(".")[2],
@@ -205,6 +212,36 @@ class _Builder(msgspec.Struct, frozen=True):
             "headers": _headers("X-Request-ID", *extra),
             "content": {"application/problem+json": {"schema": self.schemas[ProblemDocument]}},
         }
+
+
+def _schema_name(shape: type) -> str:
+    """Return the name under which the schema of a class is published."""
+    return PUBLISHED_SCHEMA_NAMES.get(shape.__name__, shape.__name__)
+
+
+def _generate_schemas(types: Sequence[Any]) -> tuple[Sequence[Any], dict[str, Any]]:
+    """Return the schema of each type, and the components that the schemas refer to, under their published names."""
+    schemas, by_class_name = msgspec.json.schema_components(types, ref_template=_REFERENCE_PREFIX + "{name}")
+    _rename_references([*schemas, *by_class_name.values()])
+    components = {}
+    for class_name, component in by_class_name.items():
+        schema_name = PUBLISHED_SCHEMA_NAMES.get(class_name, class_name)
+        if component.get("title") == class_name:
+            component["title"] = schema_name
+        components[schema_name] = component
+    return schemas, components
+
+
+def _rename_references(schema: Any) -> None:
+    """Replace the class name in each `$ref` of a schema with the published schema name, in place."""
+    if isinstance(schema, dict):
+        if "$ref" in schema:
+            class_name = schema["$ref"].removeprefix(_REFERENCE_PREFIX)
+            schema["$ref"] = _REFERENCE_PREFIX + PUBLISHED_SCHEMA_NAMES.get(class_name, class_name)
+        _rename_references(list(schema.values()))
+    elif isinstance(schema, list):
+        for part in schema:
+            _rename_references(part)
 
 
 def _parameter(name: str, description: str, **schema: Any) -> dict[str, Any]:
