@@ -1,1 +1,1 @@
-"""Runs external programs: exactly the file that was checked, and without leaving processes behind."""
+"""Runs external programs: executes exactly the file whose checksum was verified, and leaves no processes behind."""

@@ -1,4 +1,4 @@
-"""What a program says, without the secrets that it was given: its words may repeat the values of its variables."""
+"""Masks secrets in a program's output, which may repeat the values of its environment variables."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from urllib.parse import quote, quote_plus
 from acme_manager.util.files import read_value
 
 _MASK = "****"
-_SHORTEST = 4  # masking shorter values would blank out half of what is said
+_SHORTEST = 4  # masking shorter values would blank out much of the output
 _SECRET = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
-_FILE = "_FILE"  # ends the name of a variable that has the path of a file with the value
-_PATH = "_PATH"  # ends one that has the path of anything: KEY_PATH is no key
-_NAMES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # of an object in Kubernetes
+_FILE = "_FILE"  # such a variable has the path of a file that contains the value
+_PATH = "_PATH"  # such a variable has only a path: KEY_PATH is not a key
+_NAMES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # they name an object, and are not secret
 _PUBLIC_SUFFIXES = ("_PROVIDER", "_REGION")  # variables with identifiers such as route53 or eu-west-1
 _IDENTIFIER = re.compile(r"[a-z][a-z0-9_-]{1,31}")
 _PLAIN = re.compile(r"(https?://)?([a-z0-9_-]+\.)+[a-z]{2,}(:[0-9]+)?/?|(/[\w.-]+)+/?|[0-9]{1,5}[a-z]?|[a-z_]+")
@@ -32,12 +32,16 @@ _KEY = re.compile(
 
 
 class Mask:
-    """Hides the values of an environment, but for what an error needs to be understood: names, addresses, numbers."""
+    """Masks the values of environment variables, except the names, addresses and numbers that explain an error."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
-        hidden = {spelling for value in _secrets(env) for line in value.splitlines() for spelling in _spellings(line)}
-        found = sorted((one for one in hidden if len(one) >= _SHORTEST), key=len, reverse=True)
-        self._hidden = re.compile("|".join(map(re.escape, found))) if found else None
+        spellings = {
+            spelling for value in _secrets(env) for line in value.splitlines() for spelling in _spellings(line)
+        }
+        longest_first = sorted(
+            (spelling for spelling in spellings if len(spelling) >= _SHORTEST), key=len, reverse=True
+        )
+        self._hidden = re.compile("|".join(map(re.escape, longest_first))) if longest_first else None
 
     def text(self, text: str) -> str:
         """Return a text with the secrets and all private keys masked."""
@@ -45,12 +49,12 @@ class Mask:
         return text if self._hidden is None else self._hidden.sub(_MASK, text)
 
     def document(self, value: Any) -> Any:
-        """Return a JSON document with the secrets masked in all of its texts."""
+        """Return a JSON document with the secrets masked in all of its strings."""
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, dict):
-            return {name: self.document(one) for name, one in value.items()}
-        return [self.document(one) for one in value] if isinstance(value, list) else value
+            return {name: self.document(member) for name, member in value.items()}
+        return [self.document(item) for item in value] if isinstance(value, list) else value
 
 
 def _secrets(env: Mapping[str, str]) -> Iterator[str]:
@@ -79,7 +83,7 @@ def _is_plain(value: str) -> bool:
 
 
 def _spellings(line: str) -> Iterator[str]:
-    """Yield a text as programs write it: as it is, in JSON, and in URLs."""
+    """Yield the forms in which programs may print a text: unchanged, JSON-escaped and URL-encoded."""
     yield from (line, line.strip(), json.dumps(line)[1:-1], json.dumps(line, ensure_ascii=False)[1:-1])
     octets = os.fsencode(line)
     yield from (quote(octets), quote(octets, safe=""), quote_plus(octets))

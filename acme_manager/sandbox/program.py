@@ -1,4 +1,4 @@
-"""The program to run, and the copy of it that is executed.
+"""Validates an external program, and creates the private copy that is executed.
 
 The file is hashed while it is being copied, so swapping it after the check has no effect.
 """
@@ -22,28 +22,30 @@ from acme_manager.util.files import DISK_FULL
 LIMITS = ("as", "core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack")
 """The resource limits that can be set, named as in `prlimit` (setrlimit(2))."""
 
-_LARGEST = 512 << 20  # bytes
+_LARGEST = 512 << 20
 _CHUNK = 1 << 20
 ANOTHER_FOLDER = (
     "set TMPDIR to a writable directory that allows execution (for the service, in its file in /etc/default), then "
     "restart the service"
 )
-_HEAD = 256  # bytes; Linux reads the first line no further
-_ELF, _MACHINE = b"\x7fELF", slice(18, 20)  # elf(5)
+_HEAD = 256  # Linux reads no more of the first line
+# elf(5)
+_ELF = b"\x7fELF"
+_MACHINE = slice(18, 20)
 _ALSO_RUNS = {b"\x3e\x00": b"\x03\x00", b"\xb7\x00": b"\x28\x00"}  # 32-bit programs on x86-64 and AArch64
 
 
 class ProgramRefused(AcmeManagerError):
-    """The program was not started: it is not the one that was checked, or it can't be executed."""
+    """The program was not started, because its checksum does not match or it can't be executed."""
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
-    """The program to run, and its limits."""
+    """An external program to run, with its checksum, user and resource limits."""
 
     path: Path
     checksum: str | None = None  # SHA-256 in hex; None: not checked
     user: str = ""  # to run as; empty: the server's own user
-    limits: Mapping[str, int] = {}  # by the names in LIMITS, in the units of setrlimit(2)
+    limits: Mapping[str, int] = {}  # by RESOURCE_LIMIT_NAMES, in the units of setrlimit(2)
     interpreter: tuple[str, ...] = ()  # command to start it with; empty: it is executed directly
 
     def account(self) -> pwd.struct_passwd | None:
@@ -62,12 +64,12 @@ def open_program(path: Path) -> io.BufferedReader:
     """Open a regular file without blocking. Raises OSError and ProgramRefused."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block until it has a writer
     try:
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode):
+        file_stat = os.fstat(descriptor)
+        if not stat.S_ISREG(file_stat.st_mode):
             raise ProgramRefused(f"{path} is not a regular file; configure the path of an executable file")
-        if not found.st_mode & 0o111:
+        if not file_stat.st_mode & 0o111:
             raise ProgramRefused(f"{path} is not executable (chmod +x)")
-        if found.st_size > _LARGEST:
+        if file_stat.st_size > _LARGEST:
             raise ProgramRefused(f"{path} is larger than {_LARGEST >> 20} MiB, the limit for external programs")
         return os.fdopen(descriptor, "rb")
     except BaseException:
@@ -91,7 +93,7 @@ def checked_copy(program: Program, folder: Path) -> tuple[Path, Path]:
     Runs in a Trio worker thread. Only the program's user, or that user's group, can read the copy.
     """
     copy = folder / program.path.name
-    work = folder / f"{program.path.name}.work"
+    work_dir = folder / f"{program.path.name}.work"
     account = program.account()
     try:
         if not program.interpreter and os.statvfs(folder).f_flag & os.ST_NOEXEC:
@@ -99,30 +101,32 @@ def checked_copy(program: Program, folder: Path) -> tuple[Path, Path]:
                 f"{program.path} can't be run: programs are copied to {folder.parent}, which is mounted noexec; "
                 f"{ANOTHER_FOLDER}"
             )
-        found = _copy(program, copy)
+        actual_checksum = _copy(program, copy)
         copy.chmod(0o500)
-        work.mkdir(0o700)
+        work_dir.mkdir(0o700)
         if account:
             for path, mode in ((folder, 0o710), (copy, 0o550)):
                 os.chown(path, -1, account.pw_gid)
                 path.chmod(mode)
-            os.chown(work, account.pw_uid, account.pw_gid)
+            os.chown(work_dir, account.pw_uid, account.pw_gid)
     except OSError as error:
         as_user = f" as user '{program.user}'" if account else ""
-        where = f": free up space in {folder.parent}, where programs are copied before they run"
-        why = f"{error.strerror or error}{where if error.errno in DISK_FULL else ''}"
-        raise ProgramRefused(f"{program.path} can't be run{as_user}: {why}") from error
-    if program.checksum is not None and found != program.checksum.lower():
+        reason = str(error.strerror or error)
+        if error.errno in DISK_FULL:
+            reason += f": free up space in {folder.parent}, where programs are copied before they run"
+        raise ProgramRefused(f"{program.path} can't be run{as_user}: {reason}") from error
+    if program.checksum is not None and actual_checksum != program.checksum.lower():
         raise ProgramRefused(
-            f"{program.path} does not match its checksum: its SHA-256 is {found}, the configuration has "
+            f"{program.path} does not match its checksum: its SHA-256 is {actual_checksum}, the configuration has "
             f"{program.checksum.lower()}; if you changed the file, update the configured checksum"
         )
-    return copy, work
+    return copy, work_dir
 
 
 def _copy(program: Program, copy: Path) -> str:
     """Copy the program and return the SHA-256 of the copy. Can be cancelled in the middle of a large file."""
-    digest, copied = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    copied = 0
     with open_program(program.path) as source, copy.open("xb") as target:
         while chunk := source.read(_CHUNK):
             trio.from_thread.check_cancelled()
@@ -140,11 +144,14 @@ def _copy(program: Program, copy: Path) -> str:
 
 
 def _see_that_it_starts(path: Path, head: bytes) -> None:
-    """Check that the kernel can execute it. Its own error would be lost: `prlimit` passes refused files to a shell."""
+    """Raise ProgramRefused unless the kernel can execute a file that begins with `head`.
+
+    The kernel's own error would be lost, because `prlimit` passes rejected files to a shell.
+    """
     if head.startswith(_ELF):
-        with Path("/proc/self/exe").open("rb") as own:
-            ours = own.read(20)[_MACHINE]
-        if head[_MACHINE] not in {ours, _ALSO_RUNS.get(ours)}:
+        with Path("/proc/self/exe").open("rb") as own_executable:
+            own_machine = own_executable.read(20)[_MACHINE]
+        if head[_MACHINE] not in {own_machine, _ALSO_RUNS.get(own_machine)}:
             raise ProgramRefused(
                 f"{path} is built for a different CPU architecture; install a build for this machine (see uname -m)"
             )
@@ -158,8 +165,8 @@ def _see_that_it_starts(path: Path, head: bytes) -> None:
         raise ProgramRefused(f"{path} has Windows line endings; convert it with dos2unix")
     words = line[2:].split(maxsplit=1)
     if not words or not os.access(words[0], os.X_OK):
-        named = words[0].decode(errors="replace") if words else ""
+        interpreter = words[0].decode(errors="replace") if words else ""
         raise ProgramRefused(
-            f"{path} can't be run: its first line names the interpreter '{named}', which is missing"
+            f"{path} can't be run: its first line names the interpreter '{interpreter}', which is missing"
             "; install the interpreter, or correct that line"
         )

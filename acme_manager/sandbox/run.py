@@ -28,8 +28,8 @@ from acme_manager.util.concurrency import background
 
 _log = structlog.get_logger(__name__)
 
-STDERR_KEPT = 8192  # the last bytes of standard error
-_PIPE_PATIENCE = 1.0  # seconds for the pipes to close once every process that could hold them is dead
+STDERR_KEPT = 8192  # only the end of standard error is kept
+_PIPE_PATIENCE = 1.0  # starts once every process that could hold the pipes is dead
 _TIDY_SECONDS = 10.0
 # No program may be started while a copy is open for writing: it would briefly inherit the descriptor, and the kernel
 # refuses to execute a file that anyone has open for writing (ETXTBSY).
@@ -38,12 +38,12 @@ _files = trio.CapacityLimiter(4)
 
 
 class OutputTooLarge(AcmeManagerError):
-    """The program wrote more than we are willing to hold, and was killed."""
+    """The program exceeded the limit for its standard output, and was killed."""
 
 
 @attrs.frozen
 class Completed:
-    """How the program ended. A negative `returncode` is the signal that killed it; `stderr` has only the end."""
+    """A program's exit status and output. A negative `returncode` is the killing signal; `stderr` has only the end."""
 
     returncode: int
     stdout: bytes = attrs.field(repr=False)
@@ -51,7 +51,7 @@ class Completed:
 
 
 def trouble() -> str:
-    """Return why this host can't run programs in this way; empty if it can."""
+    """Return why this host can't run sandboxed programs, or "" if it can."""
     if shutil.which("prlimit") is None:
         return "plugins need the program prlimit, which is missing; install the package util-linux"
     if len(_marks()) < _FEWEST:
@@ -75,33 +75,33 @@ async def run_confined(
 ) -> Completed:
     """Run a program to completion.
 
-    To limit the time, use a cancel scope around the call; ending the program may take `grace` seconds more.
+    To limit the time, use a cancel scope around the call; stopping the program may take `grace_seconds` more.
 
-    `env` is its whole environment, apart from `PATH` and `LANG`. Raises ProgramRefused, and OutputTooLarge if stdout
-    exceeds `output_limit` bytes. Only the last STDERR_KEPT bytes of stderr are kept.
+    `env` is the program's whole environment, apart from `PATH` and `LANG`. Raises ProgramRefused, and
+    ProgramOutputTooLarge if stdout exceeds `output_limit` bytes. Only the last MAX_STDERR_BYTES of stderr are kept.
     """
-    marks = _marks()
-    mark = marks[next(_RUNS) % len(marks)]  # no other current run has it
-    async with _own_folder() as folder, _nothing_left(mark, program), background() as nursery:
+    markers = _marks()
+    marker = markers[next(_RUNS) % len(markers)]  # unique among the current runs
+    async with _own_folder() as folder, _nothing_left(marker, program), background() as nursery:
         async with _starting:
-            copy, work = await trio.to_thread.run_sync(checked_copy, program, folder, limiter=_files)
+            copy, work_dir = await trio.to_thread.run_sync(checked_copy, program, folder, limiter=_files)
             # A core file would contain the secrets in the environment.
-            limits = {"core": 0, **program.limits, "msgqueue": mark}
+            limits = {"core": 0, **program.limits, "msgqueue": marker}
             options = [f"--{name}={value}:{value}" for name, value in limits.items()]
             command = [_prlimit(), *options, "--", *program.interpreter, str(copy), *arguments]
-            process = await _start(nursery, program, command, stdin, env, work, grace)
+            process = await _start(nursery, program, command, stdin, env, work_dir, grace)
         output = _Output(process, program, output_limit)
         nursery.start_soon(output.drain)
         returncode = await process.wait()
         _signal_group(process, signal.SIGKILL)
-        await _end_strays(mark)
+        await _end_strays(marker)
         with trio.move_on_after(_PIPE_PATIENCE):
             await output.drained.wait()
     return Completed(returncode, bytes(output.stdout), bytes(output.stderr))
 
 
 async def refusal(program: Program) -> str:
-    """Return why a program would not be started, without starting it; empty if it would."""
+    """Return why a program would be refused, without starting it; "" if it would start."""
     try:
         _prlimit()
         async with _own_folder() as folder, _starting:
@@ -117,18 +117,18 @@ async def _nothing_left(mark: int, program: Program) -> AsyncIterator[None]:
         yield
     finally:
         with trio.move_on_after(_TIDY_SECONDS, shield=True):
-            left = await _end_strays(mark)
-            if left:
+            surviving_pids = await _end_strays(mark)
+            if surviving_pids:
                 _log.error(
                     "can't kill the leftover processes of an external program; kill them manually",
                     program=str(program.path),
-                    pids=left,
+                    pids=surviving_pids,
                 )
 
 
 @asynccontextmanager
 async def _own_folder() -> AsyncIterator[Path]:
-    """Create a folder that only we can change, for the copy and the program's working folder. Raises ProgramRefused."""
+    """Yield a private temporary folder for the program's copy and working folder. Raises ProgramRefused."""
     create = partial(tempfile.mkdtemp, prefix="acme-manager-run-")
     try:
         folder = Path(await trio.to_thread.run_sync(create, limiter=_files))
@@ -147,10 +147,10 @@ def _remove(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     if not folder.exists():
         return
-    for inner, names, _ in os.walk(folder):  # folders to which the program denied itself, and so us, access
+    for parent, names, _ in os.walk(folder):  # the program may have removed its own access to folders
         for name in names:
             with suppress(OSError):
-                Path(inner, name).chmod(0o700, follow_symlinks=False)
+                Path(parent, name).chmod(0o700, follow_symlinks=False)
     shutil.rmtree(folder, ignore_errors=True)
     if folder.exists():
         _log.error(
@@ -159,10 +159,10 @@ def _remove(folder: Path) -> None:
 
 
 def _prlimit() -> str:
-    found = shutil.which("prlimit")
-    if found is None:
+    path = shutil.which("prlimit")
+    if path is None:
         raise ProgramRefused(trouble())
-    return found
+    return path
 
 
 async def _start(
@@ -176,7 +176,7 @@ async def _start(
 ) -> trio.Process:
     become_subreaper()
 
-    async def stop(process: trio.Process) -> None:
+    async def terminate_then_kill(process: trio.Process) -> None:
         _signal_group(process, signal.SIGTERM)
         await trio.sleep(grace)
         _signal_group(process, signal.SIGKILL)
@@ -194,7 +194,7 @@ async def _start(
                 env={"PATH": os.environ.get("PATH", os.defpath), "LANG": os.environ.get("LANG", "C.UTF-8"), **env},
                 start_new_session=True,
                 umask=0o077,
-                deliver_cancel=stop,
+                deliver_cancel=terminate_then_kill,
                 **_identity(program),
             )
         )
@@ -205,7 +205,7 @@ async def _start(
 
 
 def _identity(program: Program) -> dict[str, object]:
-    """Return the user to run the program as, with all of that user's groups and none of ours."""
+    """Return the subprocess options for the program's user, with all of that user's groups and none of the caller's."""
     account = program.account()
     if account is None:
         return {}
@@ -217,11 +217,15 @@ class _Output:
     """Reads a program's output until every process has closed its end of the pipes."""
 
     def __init__(self, process: trio.Process, program: Program, most: int) -> None:
-        self.stdout, self.stderr, self.drained = bytearray(), bytearray(), trio.Event()
-        self._process, self._program, self._most = process, program, most
+        self.stdout = bytearray()
+        self.stderr = bytearray()
+        self.drained = trio.Event()
+        self._process = process
+        self._program = program
+        self._most = most
 
     async def drain(self) -> None:
-        """Read both pipes until they are closed. Raises OutputTooLarge."""
+        """Read both pipes until they are closed. Raises ProgramOutputTooLarge."""
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         async with self._process.stdout, self._process.stderr, trio.open_nursery() as nursery:
@@ -247,43 +251,44 @@ def _signal_group(process: trio.Process, number: int) -> None:
 
 
 # A program may leave processes behind, even in another session and without a parent. Every descendant of a run inherits
-# a mark: the value of one resource limit is unique to the run. And because this process is their subreaper, they become
+# a marker: the value of one resource limit is unique to the run. Because this process is their subreaper, they become
 # its children when their own parents die.
 _PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
-_LIMIT = "Max msgqueue size"  # in /proc/<pid>/limits; for POSIX message queues, which nothing here uses
-_USUAL = 819_200  # bytes, the kernel's default; marks are below it
-_FEWEST = 256  # marks
+_LIMIT = "Max msgqueue size"  # in /proc/<pid>/limits; nothing here uses POSIX message queues
+_USUAL = 819_200  # the kernel's default; markers are below it
+_FEWEST = 256
 _RUNS = itertools.count()
-_PATIENCE = 2.0  # seconds
+_PATIENCE = 2.0
 _ROUNDS_AT_ONCE = 20
 _PAUSE = 0.001
 
 
 def _marks() -> range:
-    """Return values that no process has by default. Without root, they can't exceed the current limit."""
-    _, most = resource.getrlimit(resource.RLIMIT_MSGQUEUE)
-    top = _USUAL if most == resource.RLIM_INFINITY else min(most, _USUAL)
-    return range(top // 2, top)
+    """Return limit values that no process has by default. Without root, they can't exceed the current hard limit."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_MSGQUEUE)
+    upper_bound = _USUAL if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _USUAL)
+    return range(upper_bound // 2, upper_bound)
 
 
 def become_subreaper() -> None:
-    """Adopt all orphans among our descendants from now on (prctl(2))."""
+    """Adopt all orphaned descendants of this process from now on (prctl(2))."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 async def _end_strays(mark: int) -> list[int]:
-    """Kill all processes with the mark. Returns the process IDs of any that are still alive after some seconds.
+    """Kill all processes with the marker. Return the IDs of any that survive for _KILL_TIMEOUT_SECONDS.
 
-    This takes several rounds, because a process that dies hands its children to us.
+    This takes several rounds, because the children of a killed process become children of this process.
     """
-    give_up, rounds = trio.current_time() + _PATIENCE, 0
-    while found := [pid for pid in _children() if _has_mark(pid, mark)]:
-        for pid in found:
+    deadline = trio.current_time() + _PATIENCE
+    rounds = 0
+    while pids := [pid for pid in _children() if _has_mark(pid, mark)]:
+        for pid in pids:
             _end(pid)
         rounds += 1
         if rounds % _ROUNDS_AT_ONCE == 0:
-            if trio.current_time() > give_up:
-                return found
+            if trio.current_time() > deadline:
+                return pids
             await trio.sleep(_PAUSE)
     return []
 

@@ -1,1 +1,1 @@
-"""`client-config.yml`: reading it, and what it can contain."""
+"""The agent's configuration file, `client-config.yml`: its model, loading and validation."""

@@ -1,7 +1,7 @@
-"""Things without an agent that the shipped programs deliver to: what each needs, and what it takes.
+"""Device types that the built-in deployment programs support, with their required variables and key types.
 
-The tables in docs/deployment/devices.md are made from this, and `-config-check` and the agent know it before a
-delivery.
+The tables in docs/deployment/devices.md are generated from this list. `-config-check` and the agent use it to validate
+a destination before a deployment.
 """
 
 from __future__ import annotations
@@ -13,32 +13,36 @@ import msgspec
 from acme_manager.agent.config.model import Destination
 from acme_manager.config.schema import misspelt
 
-MOCK, READ, REAL = "mock", "no", "yes"  # the column "Tested" in the manual
+# Values of the column "Tested" in the manual.
+MOCK = "mock"
+READ = "no"
+REAL = "yes"
 
 
 class Device(msgspec.Struct, frozen=True):
-    """A kind of device, with the variables that say where it is, some with their usual value after a colon.
+    """A type of device without an agent, and the environment variables that its deployment program reads.
 
-    Each value of one of its `places` has room for one certificate, unless the variables `apart` differ.
+    A variable name may be followed by a colon and its usual value. Each value of one of the `slot_variables` identifies
+    a slot that holds one certificate. Two slots with the same value are distinct only if the `scope_variables` differ.
     """
 
     name: str
     program: str = "acmesh"
-    hook: str = ""  # the script of acme.sh
-    tried: str = READ  # how we know: with the real thing, a mock, or from documents and sources
+    hook: str = ""  # the acme.sh deploy hook
+    tried: str = READ  # tested with the real device, with a mock, or only read from documentation and sources
     needed: tuple[str, ...] = ()
-    usual: tuple[str, ...] = ()  # other variables that most people set
+    usual: tuple[str, ...] = ()  # optional variables that most users set
     places: tuple[str, ...] = ()
     apart: tuple[str, ...] = ()
-    keys: str = ""  # with what the types of keys begin that it takes; empty: all
-    limits: str = ""  # of versions, in words
+    keys: str = ""  # prefix of the supported key types; empty: all types
+    limits: str = ""  # version restrictions, as text for the manual
 
 
 _PROXMOX = ("SERVER", "USER", "API_TOKEN_NAME", "API_TOKEN_KEY")
 
 
 def _proxmox(name: str, hook: str) -> Device:
-    server, user, token, key = (f"DEPLOY_{hook.upper()}_{one}" for one in _PROXMOX)
+    server, user, token, key = (f"DEPLOY_{hook.upper()}_{suffix}" for suffix in _PROXMOX)
     return Device(name, hook=hook, needed=(key,), usual=(server, user, token), places=(server,))
 
 
@@ -78,14 +82,14 @@ DEVICES = (
     Device(
         "DirectAdmin",
         hook="directadmin",
-        needed=tuple(f"DirectAdmin_{one}" for one in ("ENDPOINT", "USERNAME", "KEY", "MAIN_DOMAIN")),
+        needed=tuple(f"DirectAdmin_{suffix}" for suffix in ("ENDPOINT", "USERNAME", "KEY", "MAIN_DOMAIN")),
         places=("DirectAdmin_MAIN_DOMAIN",),
         apart=("DirectAdmin_ENDPOINT",),
     ),
     Device(
         "FRITZ!Box",
         hook="fritzbox",
-        needed=tuple(f"DEPLOY_FRITZBOX_{one}" for one in ("URL", "USERNAME", "PASSWORD")),
+        needed=tuple(f"DEPLOY_FRITZBOX_{suffix}" for suffix in ("URL", "USERNAME", "PASSWORD")),
         places=("DEPLOY_FRITZBOX_URL",),
         limits="only RSA keys before FRITZ!OS 8.25",
     ),
@@ -156,37 +160,39 @@ DEVICES = (
         limits="needs firmware 2.80 or later",
     ),
 )
-_KNOWN = {(one.program, one.hook): one for one in DEVICES}
+_KNOWN = {(device.program, device.hook): device for device in DEVICES}
 
 
 def device_of(destination: Destination) -> Device | None:
-    """Return the kind of device that a destination is, if we know it."""
+    """Return the device type of a destination, or None if it is not a listed type."""
     hook = destination.env.get("ACMESH_HOOK", "") if destination.program == "acmesh" else ""
     return _KNOWN.get((destination.program, hook))
 
 
 def places_of(destination: Destination) -> Mapping[str, tuple[str, ...]]:
-    """Return the places where a destination puts a certificate, each with room for one, by their variables."""
-    device, env = device_of(destination), destination.env
+    """Return the slots that a destination deploys to, by variable name. Each slot holds one certificate."""
+    device = device_of(destination)
+    env = destination.env
     if device is None:
         return {}
-    apart = (device.program, device.hook, *(env.get(one, "") for one in device.apart))
-    return {name: (env[name], *apart) for name in device.places if env.get(name)}
+    scope = (device.program, device.hook, *(env.get(variable, "") for variable in device.apart))
+    return {name: (env[name], *scope) for name in device.places if env.get(name)}
 
 
 def lacks(destination: Destination) -> str:
-    """Return which variables are missing or misspelt for this kind of device, in words; empty if none is."""
+    """Describe the variables that are missing or misspelt for the destination's device type; "" if none is."""
     device = device_of(destination)
     if device is None:
         return ""
-    known = [one.partition(":")[0] for one in (*device.needed, *device.usual)]
-    if missing := [one for one in known[: len(device.needed)] if one not in destination.env]:
+    variable_names = [variable.partition(":")[0] for variable in (*device.needed, *device.usual)]
+    missing = [name for name in variable_names[: len(device.needed)] if name not in destination.env]
+    if missing:
         return f"needs {', '.join(missing)} in 'env'"
-    return misspelt(destination.env, known)
+    return misspelt(destination.env, variable_names)
 
 
 def unfit(destination: Destination, key_type: str) -> str:
-    """Return why a device does not take a certificate with such a key; empty if it may."""
+    """Return the reason why the destination's device rejects this key type; "" if it may accept the type."""
     device = device_of(destination)
     if device is None or key_type.lower().startswith(device.keys):
         return ""

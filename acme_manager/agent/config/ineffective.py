@@ -42,15 +42,15 @@ _ENTRY_FILE_SETTINGS = ("formats", "key_format", "owner", "group", "check", "pos
 
 
 def ineffective_settings(config: ClientConfig, written: Mapping[str, Any], *, pull: bool) -> Iterator[Problem]:
-    """Yield at most one warning for each setting of the file. `written` is the section `common` as the file has it."""
+    """Yield at most one warning for each setting. `raw_common` is the section `common` as written in the file."""
     for key, message in _first_per_key(_in_common(config, written, pull=pull)):
         yield ("common", key), message
     for index, entry in enumerate(config.certificates):
         for key, message in _first_per_key(_in_entry(entry, config.common, pull=pull)):
             yield ("certificate", index, key), message
-    used = {name for entry in config.certificates for name in entry.destinations}
+    used_destinations = {name for entry in config.certificates for name in entry.destinations}
     for index, name in enumerate(config.destinations):
-        if name not in used:
+        if name not in used_destinations:
             yield (
                 ("destinations", index),
                 (f"is not used by any certificate: add 'destinations: [{name}]' to a certificate"),
@@ -149,7 +149,7 @@ def _only_backs_up(common: CommonSection) -> bool:
 
 
 def _group_can_read(entry: WantedCertificate, common: CommonSection) -> bool:
-    """Return True if the group has a use: it can read a file, or the key's owner is set. Reads the key's mode."""
+    """Return True if the group can read a file, or if an owner is set. May read the key file's mode from disk."""
     if entry.owner or common.certificate_dir is None:
         return True
     key_mode = common.certificate_keyfile_perm

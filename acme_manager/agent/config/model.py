@@ -30,7 +30,7 @@ from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.errors import InvalidRequest
 from acme_manager.plugin_runner import plugin_file
 
-REFERENCE = "file:"  # in `env`, before the path of a file with the value
+REFERENCE = "file:"  # marks a value in `env` as the path of a file that contains the value
 MODES = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")
 ACCOUNTS = ("owner", "group")
 _WRONG_MODE = "must be an octal mode with three digits, like 0600 or 640"
@@ -42,16 +42,20 @@ _WRITTEN_BY_YAML = {
 
 
 class ListedNames(Certificate, frozen=True, kw_only=True):
-    """A certificate in the server's list. `new_key_wanted`: an operation replaces its key, and we must create it."""
+    """A certificate in the server's list.
+
+    `new_key_wanted` is True if a bulk operation replaces the key, so the agent must generate a new one.
+    """
 
     new_key_wanted: bool = False
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> ListedNames:
-        """Read an entry of the list."""
-        certificate, renewal = certificate_from_json(document), document.get("renewal")
-        wanted = isinstance(renewal, Mapping) and renewal.get("new_key_wanted") is True
-        return cls(**asdict(certificate), new_key_wanted=wanted)
+        """Parse one entry of the server's certificate list."""
+        certificate = certificate_from_json(document)
+        renewal = document.get("renewal")
+        needs_new_key = isinstance(renewal, Mapping) and renewal.get("new_key_wanted") is True
+        return cls(**asdict(certificate), new_key_wanted=needs_new_key)
 
 
 class Format(enum.StrEnum):
@@ -72,7 +76,7 @@ class KeyFormat(enum.StrEnum):
 
 
 class KeyRenewal(enum.StrEnum):
-    """What happens to the private key when a certificate is reissued."""
+    """Whether the private key is kept or replaced when a certificate is reissued."""
 
     KEEP = "keep"  # as in the Go original, and as DANE's TLSA records require
     RENEW = "renew"
@@ -80,7 +84,7 @@ class KeyRenewal(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class WantedCertificate(CertificateParams):
-    """`certificate[]`: one certificate that this host needs: a request, and what the host does with it."""
+    """`certificate[]`: a certificate that this host needs, with its request fields and installation settings."""
 
     domain: Annotated[str, _domain]
     issuer: Annotated[str, _in_path]
@@ -114,7 +118,7 @@ class WantedCertificate(CertificateParams):
 
 @attrs.frozen(kw_only=True)
 class Destination:
-    """`destinations[]`: something without an agent, to which a program delivers certificates."""
+    """`destinations[]`: a device or service without an agent, to which a program deploys certificates."""
 
     name: Annotated[str, _like_a_host]
     program: Annotated[str, _program]  # the name of one that is shipped, or an absolute path
@@ -126,13 +130,13 @@ class Destination:
 
     @property
     def files(self) -> Sequence[Path]:
-        """The files with values for `env`, such as passwords."""
-        return [Path(one.removeprefix(REFERENCE)) for one in self.env.values() if one.startswith(REFERENCE)]
+        """The files that contain values for `env`, such as passwords."""
+        return [Path(value.removeprefix(REFERENCE)) for value in self.env.values() if value.startswith(REFERENCE)]
 
 
 @attrs.frozen(kw_only=True)
 class CommonSection:
-    """`common`."""
+    """`common`: settings that apply to all certificates of this agent."""
 
     cert_days: Annotated[int, _DAYS] = 0
     cert_days_renewal: Annotated[str, readers.renewal_window] = "20-30"
@@ -173,7 +177,7 @@ class CommonSection:
 
 @attrs.frozen(kw_only=True)
 class ClientConfig:
-    """The whole file."""
+    """The complete contents of `client-config.yml`."""
 
     common: CommonSection = attrs.field(factory=CommonSection)
     certificates: tuple[WantedCertificate, ...] = ()
@@ -183,28 +187,28 @@ class ClientConfig:
     @cached_property
     def wanted(self) -> Mapping[str, WantedCertificate]:
         """The certificates by identity."""
-        return {one.identity: one for one in self.certificates}
+        return {certificate.identity: certificate for certificate in self.certificates}
 
 
 def names_of(certificate: WantedCertificate | Certificate) -> frozenset[str]:
-    """Return all names of a certificate."""
+    """Return the domain and all subject alternative names of a certificate."""
     return names_in(f"{certificate.domain},{certificate.san}")
 
 
 def mode_as_written(text: str) -> str:
-    """Return the octal mode that somebody meant with a number without quotes: `0640`, `640`, or `416`."""
-    bare = text.isdecimal() and not text.startswith("0")
-    if bare and int(text) in _WRITTEN_BY_YAML:
+    """Return the octal mode that an unquoted YAML number stands for: `0640`, `640` and `416` all give `0640`."""
+    is_plain_decimal = text.isdecimal() and not text.startswith("0")
+    if is_plain_decimal and int(text) in _WRITTEN_BY_YAML:
         return f"{int(text):04o}"
-    if bare and set(text) & {"2", "3"}:  # who may write but not read: 402 is no mode that people write
+    if is_plain_decimal and set(text) & {"2", "3"}:  # write without read, as in 402, is never an intended mode
         raise ValueError(_WRONG_MODE)
     return f"{_mode(text):04o}"
 
 
 def _mode(value: Any) -> int:
     """Read an octal mode: `0600`, `600` or `0o600`."""
-    if isinstance(value, str) and (found := re.fullmatch("(?:0o|0*)([0-7]{3})", value)):
-        return int(found[1], 8)
+    if isinstance(value, str) and (match := re.fullmatch("(?:0o|0*)([0-7]{3})", value)):
+        return int(match[1], 8)
     raise ValueError(_WRONG_MODE)
 
 
@@ -224,14 +228,14 @@ def _in_path(value: Any) -> str:
 def _in_our_words(read: Any) -> readers.Reader:
     """Turn one of the API's parsers into a reader: the server will apply the same rules to the request."""
 
-    def reader(value: Any) -> str:
+    def validate_text(value: Any) -> str:
         try:
             read(readers.text(value))
         except InvalidRequest as error:
             raise ValueError(str(error)) from None
         return str(value)
 
-    return reader
+    return validate_text
 
 
 def _domain(value: Any) -> str:
@@ -243,28 +247,28 @@ def _domain(value: Any) -> str:
 
 
 def _san(value: Any) -> str:
-    """Return a list of names with just a comma between them, as every server reads it."""
+    """Return the names separated by commas only, which servers of all releases can parse."""
     names = bare_names(readers.text(value))
     _in_our_words(parse_san)(names)
     return names
 
 
 def _checks(value: Any) -> str:
-    """Read places, in a list or with commas or blanks between them."""
+    """Parse `check` addresses, given as a list or separated by commas or spaces."""
     if not isinstance(value, list):
         value = [value] if "-----" in readers.text(value) else re.split(r"[\s,]+", value.strip())
     return " ".join(map(_in_our_words(parse_check), value))
 
 
 def _formats(value: Any) -> tuple[Format, ...]:
-    unknown = [one for one in readers.entries(value) if one not in set(Format)]
+    unknown = [name for name in readers.entries(value) if name not in set(Format)]
     if unknown:
         raise ValueError(f"may only contain {', '.join(Format)}")
-    return tuple(dict.fromkeys(Format(one) for one in value))
+    return tuple(dict.fromkeys(Format(name) for name in value))
 
 
 def _like_a_host(value: Any) -> str:
-    """Read the name of a destination, which is reported like a host."""
+    """Parse a destination's name. It follows the rules for host names, because it is reported like a host."""
     try:
         check_host(readers.filled(value))
     except InvalidRequest:
@@ -273,14 +277,14 @@ def _like_a_host(value: Any) -> str:
 
 
 def _program(value: Any) -> str:
-    """Read the path of a program, or the name of one that is shipped."""
+    """Parse the absolute path of a program, or the name of a built-in program."""
     if "/" in readers.filled(value):
         return str(readers.absolute(value))
     try:
         plugin_file(f"destinations/{value}")
     except FileNotFoundError:
-        known = sorted(one.name for one in plugin_file("destinations/ssh").parent.iterdir())
-        raise ValueError(f"must be one of {', '.join(known)}, or the absolute path of a program") from None
+        built_in_names = sorted(program.name for program in plugin_file("destinations/ssh").parent.iterdir())
+        raise ValueError(f"must be one of {', '.join(built_in_names)}, or the absolute path of a program") from None
     return str(value)
 
 
@@ -312,5 +316,5 @@ register(
         "issuer": "the name of an issuer on the server",
         "program": "the name of a built-in deployment program such as ssh, or the absolute path of your own program",
     },
-    attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent makes its CSRs itself
+    attrs.fields_dict(CertificateParams).keys() - AGENT_SETTINGS,  # the agent creates its own CSRs
 )

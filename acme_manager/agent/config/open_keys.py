@@ -54,7 +54,10 @@ def _is_reachable_by_all(folder: Path, configured_mode: int | None) -> bool:
 
 
 def _exposed_keys(common: CommonSection, folder: Path) -> Iterator[Path]:
-    """Yield readable key files by extension: a pull-only agent also installs certificates that are not listed."""
+    """Yield the key files that every user can read.
+
+    Files are found by extension, because a pull-only agent also installs certificates that are not configured.
+    """
     patterns = paths_of(common, _ANY_NAME)
     names = [patterns.key.name, *(path.name for kind, path in patterns.formats.items() if kind in HOLD_A_KEY)]
     for name in names:

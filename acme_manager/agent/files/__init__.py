@@ -1,5 +1,5 @@
-"""The files on the host: versions, keys, formats, folders, and who may read them.
+"""Certificate files on the host: versions, keys, formats, folders and permissions.
 
-Begin with `certificate_files.py`, which has all that others do with them, then `install.py`, where a version takes the
-place of another.
+Start with `certificate_files.py`, the interface that the rest of the agent uses. `install.py` switches between versions
+atomically.
 """

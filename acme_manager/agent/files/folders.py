@@ -1,8 +1,11 @@
-"""The folders that the agent creates. Everything here blocks, and raises OSError: call it in a thread.
+"""Creates, locks and checks the agent's folders, and writes files atomically.
 
-A configured mode also applies to existing folders, but only to those that the agent created, which bear a mark. Earlier
-versions left none: without it, a folder counts if it holds nothing but what the agent puts there. If the configuration
-asks for it, such a folder is opened, but not closed: somebody may have opened it by hand for a service.
+A configured mode also applies to existing folders, but only if the agent created them, which an extended attribute
+marks. Earlier releases left no mark, so an unmarked folder counts as the agent's if it holds only the agent's files.
+The mode of such a folder is widened if the configuration asks for it, but never narrowed: an administrator may have
+opened the folder for a service.
+
+Everything here blocks and may raise OSError: call it in a thread.
 """
 
 from __future__ import annotations
@@ -23,16 +26,18 @@ import msgspec
 from acme_manager.agent.files.layout import VERSIONS, Paths
 from acme_manager.agent.files.permissions import FileRights, change_mode, read_rights
 
-OWNER_MAY = 0o700  # what an agent that is not root needs itself
-_NEW, _PASS_THROUGH, _NOT_THE_OWNER = 0o700, 0o711, 0o077
+OWNER_MAY = 0o700  # an agent that is not root needs these bits
+_NEW = 0o700
+_PASS_THROUGH = 0o711
+_NOT_THE_OWNER = 0o077
 _MARK = "user.acme-manager.created"
 
-_PATIENCE = 30.0  # seconds to wait for a lock; a change takes milliseconds
+_PATIENCE = 30.0  # a change holds the lock for milliseconds
 _LOOK = 0.01
 
 
 class Differing(msgspec.Struct, frozen=True, kw_only=True):
-    """A folder whose mode is not the right one. Only if it is `ours`, the agent changes that."""
+    """A folder whose mode differs from the expected mode. The agent corrects it only if `is_managed` is set."""
 
     folder: Path
     mode: int
@@ -62,11 +67,11 @@ def new_folder(folder: Path, mode: int) -> None:
 
 
 def _leave_to_owner(new: int, folder: Path) -> None:
-    """Give what root has created to the owner of its folder: an agent that is not root could not go on with it."""
-    owner = folder.stat()
-    if owner.st_uid and not os.geteuid():
+    """If running as root, give a new file to the folder's owner, so that an agent that is not root can use it."""
+    folder_stat = folder.stat()
+    if folder_stat.st_uid and not os.geteuid():
         with suppress(OSError):  # on some file systems, the mount decides
-            os.fchown(new, owner.st_uid, owner.st_gid)
+            os.fchown(new, folder_stat.st_uid, folder_stat.st_gid)
 
 
 @contextmanager
@@ -87,46 +92,58 @@ def make_folders(paths: Paths, mode: int | None) -> None:
     """
     make_folder(paths.certificate.parent, mode)
     make_folder(paths.versions, _PASS_THROUGH)
-    for one in differing_folders(paths, mode):
-        if one.ours:
-            change_mode(one.folder, one.right)
+    for mismatch in differing_folders(paths, mode):
+        if mismatch.ours:
+            change_mode(mismatch.folder, mismatch.right)
     for folder in _public(paths):
         if mode is not None and read_rights(folder).mode == mode and _holds_only_ours(paths.store, folder):
             _mark(folder)
 
 
 def differing_folders(paths: Paths, mode: int | None) -> Iterator[Differing]:
-    """Yield the existing folders of a certificate that have another mode than they should; see make_folders."""
+    """Yield a certificate's existing folders that have an unexpected mode; see `create_certificate_folders`."""
     for folder in _public(paths):
-        if mode is not None and folder.is_dir() and (found := read_rights(folder).mode) != mode:
-            ours = _is_marked(folder) or (found | mode == mode and _holds_only_ours(paths.store, folder))
-            yield Differing(folder=folder, mode=found, right=mode, ours=ours and mode & OWNER_MAY == OWNER_MAY)
-    for folder in (*takewhile(lambda one: one != paths.store.parent, paths.versions.parents), paths.versions):
+        if mode is None or not folder.is_dir():
+            continue
+        actual_mode = read_rights(folder).mode
+        if actual_mode != mode:
+            only_widens = actual_mode | mode == mode
+            is_agent_folder = _is_marked(folder) or (only_widens and _holds_only_ours(paths.store, folder))
+            is_usable_mode = mode & OWNER_MAY == OWNER_MAY
+            yield Differing(folder=folder, mode=actual_mode, right=mode, ours=is_agent_folder and is_usable_mode)
+    for folder in (*takewhile(lambda parent: parent != paths.store.parent, paths.versions.parents), paths.versions):
         if folder.is_dir():
-            found = folder.stat().st_mode & 0o777
-            if not found & _NOT_THE_OWNER:  # otherwise somebody has decided who may pass
-                yield Differing(folder=folder, mode=found, right=_PASS_THROUGH)
+            actual_mode = folder.stat().st_mode & 0o777
+            if not actual_mode & _NOT_THE_OWNER:  # otherwise an administrator has chosen who may traverse it
+                yield Differing(folder=folder, mode=actual_mode, right=_PASS_THROUGH)
 
 
 def closed_to(paths: Paths, uid: int, gids: Collection[int], mode: int | None) -> Path | None:
-    """Return the first folder on the way to a certificate's files that keeps a user out, once all modes are right."""
-    corrected = {one.folder.resolve(): one.right for one in differing_folders(paths, mode) if one.ours}
-    ends = [paths.certificate.parent.resolve(), *([] if paths.plain else [paths.versions.resolve()])]
-    for folder in dict.fromkeys(one for end in ends for one in (*reversed(end.parents), end)):
+    """Return the first folder above a certificate's files that the user can't traverse, or None.
+
+    Modes that the agent is going to correct count as already corrected.
+    """
+    corrected_modes = {
+        mismatch.folder.resolve(): mismatch.right for mismatch in differing_folders(paths, mode) if mismatch.ours
+    }
+    leaf_folders = [paths.certificate.parent.resolve(), *([] if paths.plain else [paths.versions.resolve()])]
+    for folder in dict.fromkeys(ancestor for leaf in leaf_folders for ancestor in (*reversed(leaf.parents), leaf)):
         if folder.is_dir():
             rights = read_rights(folder)
-            rights = rights.with_mode(corrected.get(folder, rights.mode))
+            rights = rights.with_mode(corrected_modes.get(folder, rights.mode))
         else:
-            below = folder.is_relative_to(paths.store.resolve())
-            new = _PASS_THROUGH if below else _NEW if mode is None else mode
-            rights = FileRights(uid=os.geteuid(), gid=os.getegid(), mode=new)
+            if folder.is_relative_to(paths.store.resolve()):
+                future_mode = _PASS_THROUGH
+            else:
+                future_mode = _NEW if mode is None else mode
+            rights = FileRights(uid=os.geteuid(), gid=os.getegid(), mode=future_mode)
         if uid and not rights.let_pass(uid, gids):
             return folder
     return None
 
 
 def flush(folder: Path) -> None:
-    """Flush the names in a folder to disk. If that fails, they are there all the same, and a crash may take them."""
+    """Flush a folder's entries to disk. A failure is ignored: the entries exist, but a crash may lose them."""
     with _opened(folder) as descriptor, suppress(OSError):
         os.fsync(descriptor)
 
@@ -137,7 +154,7 @@ def _public(paths: Paths) -> dict[Path, None]:
 
 
 def _mark(folder: Path) -> None:
-    with suppress(OSError):  # not every file system has such attributes
+    with suppress(OSError):  # not every file system has extended attributes
         os.setxattr(folder, _MARK, b"")
 
 
@@ -153,14 +170,17 @@ def _holds_only_ours(store: Path, folder: Path) -> bool:
 
 @lru_cache
 def _look_through(store: Path, folder: Path, _changed_at: int) -> bool:
-    """Return whether a folder holds nothing but our links, our records, and folders of issuers."""
+    """Return True if a folder holds only the agent's links, state files and issuer folders.
 
-    def is_ours(one: Path) -> bool:
-        if one.is_symlink():
-            return Path(os.path.normpath(folder / one.readlink())).is_relative_to(os.path.normpath(store))
-        return one.name.startswith(VERSIONS) or (store / one.name).is_dir()
+    `_mtime_ns` is part of the cache key, so that a changed folder is scanned again.
+    """
 
-    return all(map(is_ours, folder.iterdir()))
+    def is_agent_file(entry: Path) -> bool:
+        if entry.is_symlink():
+            return Path(os.path.normpath(folder / entry.readlink())).is_relative_to(os.path.normpath(store))
+        return entry.name.startswith(VERSIONS) or (store / entry.name).is_dir()
+
+    return all(map(is_agent_file, folder.iterdir()))
 
 
 @contextmanager
@@ -175,7 +195,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
 @contextmanager
 def replaced(path: Path, beside: Path) -> Iterator[BinaryIO]:
-    """Create such a file `beside` another one, or none, and have it take that place atomically. Raises OSError."""
+    """Yield a new private file at `temporary_path`, then rename it to `path` atomically. Raises OSError."""
     beside.unlink(missing_ok=True)
     with new_file(beside) as file:
         yield file
@@ -184,16 +204,17 @@ def replaced(path: Path, beside: Path) -> Iterator[BinaryIO]:
 
 
 def write_whole(path: Path, text: str) -> None:
-    """Replace one of our files atomically, readable only by its owner. Raises OSError."""
+    """Create or replace a file atomically, readable only by its owner. Raises OSError."""
     with replaced(path, path.with_name(f"{path.name}.new")) as file:
         file.write(text.encode())
 
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Keep others out while the block runs. Raises OSError, also if another agent does not release the lock.
+    """Hold an exclusive lock on a folder while the block runs.
 
-    The folder itself is locked, so there is no file to leave behind. It ends with the process.
+    The folder itself is locked, so no lock file is left behind, and the lock is released when the process exits. Raises
+    OSError, also if another agent does not release the lock in time.
     """
     with _opened(folder) as descriptor:
         _lock(descriptor, folder)
@@ -201,12 +222,12 @@ def locked(folder: Path) -> Iterator[None]:
 
 
 def _lock(descriptor: int, folder: Path) -> None:
-    until = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _PATIENCE
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise TimeoutError(
                     errno.ETIMEDOUT, "another agent process keeps the directory locked", str(folder)
                 ) from None

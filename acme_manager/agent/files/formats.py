@@ -1,4 +1,4 @@
-"""Keys, and the file formats that servers need, created from the PEM parts on the host that has the key."""
+"""Private key helpers, and the file formats that services need, built from PEM on the host that has the key."""
 
 from __future__ import annotations
 
@@ -30,14 +30,16 @@ from acme_manager.domain.keys import (
 )
 from acme_manager.domain.names import parse_identifier, parse_san
 
-HOLD_A_KEY = frozenset(Format) - {Format.FULLCHAIN, Format.DER}  # a new one counts as secret
+HOLD_A_KEY = frozenset(Format) - {Format.FULLCHAIN, Format.DER}  # a new format is secret by default
 DEFAULT_PASSWORD = "changeit"  # noqa: S105 Java's tools expect it; the file's mode protects the key
 
 _3DES = bytes.fromhex("060a2a864886f70d010c0103")  # the algorithm's identifier in a PKCS#12 file
-_JKS_MAGIC, _JKS_VERSION, _JKS_PRIVATE_KEY = 0xFEEDFEED, 2, 1
-_JKS_ALIAS = 16  # where its length is
+_JKS_MAGIC = 0xFEEDFEED
+_JKS_VERSION = 2
+_JKS_PRIVATE_KEY = 1
+_JKS_ALIAS = 16  # of the alias's length prefix
 _JKS_SALT = b"Mighty Aphrodite"  # Java mixes it into the digest of a keystore
-_SHA1 = 20  # bytes
+_SHA1 = 20
 _JKS_PROTECTOR = bytes.fromhex("300e060a2b060104012a021101010500")  # AlgorithmIdentifier 1.3.6.1.4.1.42.2.17.1.1
 
 
@@ -58,7 +60,10 @@ def make(kind: Format, parts: Parts, wanted: WantedCertificate, made_at: datetim
 
 @lru_cache(maxsize=1024)  # opening a PKCS#12 file takes a twentieth of a second, on purpose
 def difference(kind: Format, content: bytes, wanted: WantedCertificate, certificate: str) -> str:
-    """Return what a file has that differs, like its password, from what is wanted; or nothing. Raises ValueError."""
+    """Return which property of a file differs from the configuration, such as "password"; "" if none does.
+
+    Raises ValueError.
+    """
     leaf = x509.load_pem_x509_certificate(certificate.encode()).public_bytes(Encoding.DER)
     if kind is not Format.PKCS12 and leaf not in content and base64.b64encode(leaf) not in b"".join(content.split()):
         return "certificate"
@@ -69,12 +74,12 @@ def difference(kind: Format, content: bytes, wanted: WantedCertificate, certific
     if kind is not Format.PKCS12:
         return ""
     try:
-        found = load_pkcs12(content, wanted.format_password.encode() or None).cert
+        stored = load_pkcs12(content, wanted.format_password.encode() or None).cert
     except ValueError:
         return "password"
-    if found is None or found.certificate.public_bytes(Encoding.DER) != leaf:
+    if stored is None or stored.certificate.public_bytes(Encoding.DER) != leaf:
         return "certificate"
-    if found.friendly_name != wanted.alias.encode():
+    if stored.friendly_name != wanted.alias.encode():
         return "alias"
     return "encryption" if wanted.format_password and wanted.pkcs12_legacy is not (_3DES in content) else ""
 
@@ -84,14 +89,16 @@ def _jks(parts: Parts, alias: str, password: str, made_at: datetime) -> bytes:
 
     The layout is that of OpenJDK's JavaKeyStore and KeyProtector; it protects the key with nothing better than SHA-1.
     """
-    secret = password.encode("utf-16-be")
-    plain = parts.private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
-    sealed = _sealed(plain, secret, os.urandom(20))
+    password_bytes = password.encode("utf-16-be")
+    key_der = parts.private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    encrypted_key = _sealed(key_der, password_bytes, os.urandom(20))
     chain = x509.load_pem_x509_certificates(parts.fullchain.encode())
     entry = struct.pack(">I", _JKS_PRIVATE_KEY) + _text(alias.lower())
-    entry += struct.pack(">Q", int(made_at.timestamp() * 1000)) + _counted(sealed) + struct.pack(">I", len(chain))
-    for one in chain:
-        entry += _text("X.509") + _counted(one.public_bytes(Encoding.DER))
+    entry += (
+        struct.pack(">Q", int(made_at.timestamp() * 1000)) + _counted(encrypted_key) + struct.pack(">I", len(chain))
+    )
+    for certificate in chain:
+        entry += _text("X.509") + _counted(certificate.public_bytes(Encoding.DER))
     store = struct.pack(">III", _JKS_MAGIC, _JKS_VERSION, 1) + entry
     return store + _jks_digest(store, password)
 
@@ -102,13 +109,14 @@ def _jks_digest(store: bytes, password: str) -> bytes:
 
 def _sealed(plain: bytes, secret: bytes, salt: bytes) -> bytes:
     """Return an EncryptedPrivateKeyInfo as Java's KeyProtector does: the key XORed with a chain of SHA-1 digests."""
-    stream, digest = b"", salt
-    while len(stream) < len(plain):
+    keystream = b""
+    digest = salt
+    while len(keystream) < len(plain):
         digest = hashlib.sha1(secret + digest, usedforsecurity=False).digest()
-        stream += digest
-    masked = bytes(one ^ other for one, other in zip(plain, stream, strict=False))
-    check = hashlib.sha1(secret + plain, usedforsecurity=False).digest()
-    return _der(0x30, _JKS_PROTECTOR + _der(0x04, salt + masked + check))
+        keystream += digest
+    masked = bytes(key_byte ^ stream_byte for key_byte, stream_byte in zip(plain, keystream, strict=False))
+    checksum = hashlib.sha1(secret + plain, usedforsecurity=False).digest()
+    return _der(0x30, _JKS_PROTECTOR + _der(0x04, salt + masked + checksum))
 
 
 def _der(tag: int, content: bytes) -> bytes:
@@ -134,13 +142,13 @@ def new_key(key_type: str) -> str:
 
 
 def key_format(pem: str) -> KeyFormat:
-    """Return the format of a key."""
-    old = "-----BEGIN RSA PRIVATE KEY-----" in pem or "-----BEGIN EC PRIVATE KEY-----" in pem
-    return KeyFormat.TRADITIONAL if old else KeyFormat.PKCS8
+    """Return whether a PEM key is in the traditional format or in PKCS#8."""
+    is_traditional = "-----BEGIN RSA PRIVATE KEY-----" in pem or "-----BEGIN EC PRIVATE KEY-----" in pem
+    return KeyFormat.TRADITIONAL if is_traditional else KeyFormat.PKCS8
 
 
 def formatted(pem: str, wanted: KeyFormat) -> str:
-    """Return a key in this format, and unchanged if it has it already. Raises ValueError if it can't be read."""
+    """Return the key in `target_format`; unchanged if it has that format. Raises ValueError if it is invalid."""
     if key_format(pem) is wanted:
         return pem
     if wanted is KeyFormat.PKCS8:

@@ -27,9 +27,9 @@ def align_stored_copies(paths: Paths) -> None:
     """Give the files of all stored versions the access rights of the installed files. Failures are logged."""
     try:
         for copy in _stored_copies(paths):
-            model = _model_for(paths, copy)
-            if model is not None:
-                _copy_rights(paths, model, copy)
+            reference = _model_for(paths, copy)
+            if reference is not None:
+                _copy_rights(paths, reference, copy)
     except FileNotFoundError:
         return  # another agent that shares the folder is replacing versions, and aligns them afterwards
     except OSError as error:
@@ -67,13 +67,13 @@ def _model_for(paths: Paths, copy: Path) -> Path | None:
 
 def _copy_rights(paths: Paths, model: Path, copy: Path) -> None:
     current = read_rights(copy)
-    wanted = replace(read_rights(model), label=current.label)
-    if current == wanted or not keeps_rights(paths):
+    desired = replace(read_rights(model), label=current.label)
+    if current == desired or not keeps_rights(paths):
         return
     descriptor = os.open(copy, os.O_RDONLY | os.O_NOFOLLOW)
     try:
         os.fchmod(descriptor, 0o600)  # so that nobody gains access between the following steps
         remove_acl(descriptor)
-        give_rights(descriptor, wanted)
+        give_rights(descriptor, desired)
     finally:
         os.close(descriptor)

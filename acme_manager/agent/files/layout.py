@@ -11,7 +11,7 @@ import msgspec
 from acme_manager.agent.config.model import CommonSection, Format
 
 RECORD = ".acme-manager-client.json"
-TOKENS = ".acme-manager-client.tokens"  # what the host's API token was renewed to
+TOKENS = ".acme-manager-client.tokens"  # the renewed API tokens of this host
 NODES = ".acme-manager-client.nodes"  # the addresses of the server's nodes
 VERSIONS = ".acme-manager"
 CURRENT = "current"
@@ -27,33 +27,35 @@ _EXTENSIONS = {
 
 
 class Paths(msgspec.Struct, frozen=True, kw_only=True):
-    """The public names of one certificate's files, and the folder with its versions."""
+    """The public paths of one certificate's files, which services read, and the folder with its versions."""
 
     certificate: Path
     key: Path
     chain: Path
-    formats: Mapping[Format, Path]  # without those whose name a configured extension gives to one of the others
+    formats: Mapping[Format, Path]  # omits formats whose extension is configured for the certificate, key or chain
     versions: Path
-    current: Path  # the link to the installed version, which every public name goes through if it is a link
+    current: Path  # link to the installed version; public paths that are links point through it
     pending: Path  # the key of a certificate that is being requested
-    copied: Path  # the link to the version whose content all plain files have; it leads nowhere while they are written
+    copied: Path  # link to the version that all plain files contain; dangling while they are written
     store: Path  # the folder with the versions of all certificates
-    plain: bool = False  # the public names are plain files instead of links
+    plain: bool = False  # the public paths are plain files instead of links
 
     def every(self) -> tuple[Path, ...]:
-        """Return all possible public names."""
+        """Return all public paths that the certificate can have, whether or not the files exist."""
         return (self.certificate, self.key, self.chain, *self.formats.values())
 
 
 def clashes(common: CommonSection, identities: Iterable[str]) -> Mapping[str, str]:
-    """Return the certificates that can have a file named like another one's, as `shop` and `shop.ca` do, and why."""
-    found, first = {}, dict[Path, str]()
+    """Return a message for each certificate whose file name collides with another's, as `shop` and `shop.ca` do."""
+    collisions = {}
+    path_owners = dict[Path, str]()
     for identity in identities:
-        for public in paths_of(common, identity).every():
-            if (other := first.setdefault(public, identity)) != identity:
-                what = f"'{other}' and '{identity}' would both have a file '{public.name}'"
-                found[other] = found[identity] = f"{what}: give the newer certificate a different `name`"
-    return found
+        for public_path in paths_of(common, identity).every():
+            other = path_owners.setdefault(public_path, identity)
+            if other != identity:
+                problem = f"'{other}' and '{identity}' would both have a file '{public_path.name}'"
+                collisions[other] = collisions[identity] = f"{problem}: give the newer certificate a different `name`"
+    return collisions
 
 
 @lru_cache(256)  # each run needs them a dozen times
@@ -65,18 +67,22 @@ def paths_of(common: CommonSection, identity: str) -> Paths:
     assert common.certificate_dir is not None
     folder = common.certificate_dir
 
-    def beside(extension: str) -> Path:
+    def build_path(extension: str) -> Path:
         return folder / f"{identity}{extension}"
 
-    taken = (common.certificate_file_ext, common.certificate_keyfile_ext, common.certificate_ca_file_ext)
-    certificate, key, chain = map(beside, taken)
+    pem_extensions = (common.certificate_file_ext, common.certificate_keyfile_ext, common.certificate_ca_file_ext)
+    certificate, key, chain = map(build_path, pem_extensions)
     # The suffix separates a certificate named like an issuer from that issuer's certificates.
     versions = folder / VERSIONS / f"{identity}.d"
     return Paths(
         certificate=certificate,
         key=key,
         chain=chain,
-        formats={one: beside(extension) for one, extension in _EXTENSIONS.items() if extension not in taken},
+        formats={
+            file_format: build_path(extension)
+            for file_format, extension in _EXTENSIONS.items()
+            if extension not in pem_extensions
+        },
         versions=versions,
         current=versions / CURRENT,
         pending=versions / "pending.key",

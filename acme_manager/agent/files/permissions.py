@@ -1,8 +1,8 @@
-"""Access rights of a file: its owner, group, mode, POSIX ACL and SELinux label. Everything here blocks.
+"""Reads and sets file permissions: owner, group, mode, POSIX ACL and SELinux label. Everything here blocks.
 
-With an ACL, the digit for the group that `ls` and `chmod` show is the ACL's mask: the most that any of its entries
-allows (acl(5)). `FileRights.mode` has what owner, group and others may do. So it can be compared with what a
-configuration asks for, and everybody else who was let in by hand stays.
+With an ACL, the group digit that `ls` and `chmod` show is the ACL's mask, the upper limit for its entries (acl(5)).
+`FilePermissions.mode` instead holds the effective permissions of owner, group and others. It can therefore be compared
+with the configured mode, and ACL entries that were added manually are preserved.
 """
 
 from __future__ import annotations
@@ -21,20 +21,27 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-_ACL, _LABEL = "system.posix_acl_access", "security.selinux"
+_ACL = "system.posix_acl_access"
+_LABEL = "security.selinux"
 _NOT_THERE = {errno.ENODATA, errno.ENOTSUP, errno.EPERM}
 _ACL_VERSION = 2
-_HEADER, _ENTRY = struct.Struct("<I"), struct.Struct("<HHI")  # version; tag, permissions, ID (linux/posix_acl_xattr.h)
-_USER, _GROUP, _NAMED_GROUP, _MASK = 0x02, 0x04, 0x08, 0x10
+# The header is the version. An entry is tag, permissions and ID (linux/posix_acl_xattr.h).
+_HEADER = struct.Struct("<I")
+_ENTRY = struct.Struct("<HHI")
+_USER = 0x02
+_GROUP = 0x04
+_NAMED_GROUP = 0x08
+_MASK = 0x10
 _MASKED = _USER | _GROUP | _NAMED_GROUP
-_DIGITS = {0x01: 6, _GROUP: 3, 0x20: 0}  # tags of owner, group and others: how far their digit is shifted in a mode
-_PASS, _READ = 1, 4
+_DIGITS = {0x01: 6, _GROUP: 3, 0x20: 0}  # for owner, group and others
+_PASS = 1
+_READ = 4
 _ROOT = 0  # may read everything
-_MOST_IDS = 2**32 - 1  # in an entry of the ACL: no ID
+_MOST_IDS = 2**32 - 1  # marks an ACL entry without an ID; all real IDs are lower
 
 
 class FileRights(msgspec.Struct, frozen=True, kw_only=True):
-    """The rights on a file or folder; without an ACL or a label, these are empty."""
+    """The permissions of a file or folder. `acl` and `selinux_label` are empty if the file has none."""
 
     uid: int
     gid: int
@@ -43,17 +50,20 @@ class FileRights(msgspec.Struct, frozen=True, kw_only=True):
     label: bytes = b""
 
     def with_mode(self, mode: int) -> FileRights:
-        """Return these rights with another mode. The other entries of the ACL stay."""
+        """Return a copy with another mode. The other ACL entries are preserved."""
 
-        def entry(tag: int, bits: int, id: int) -> bytes:
-            bits = mode >> _DIGITS[tag] & 7 if tag in _DIGITS else bits | (mode >> 3 & 7 if tag == _MASK else 0)
+        def pack_entry(tag: int, bits: int, id: int) -> bytes:
+            if tag in _DIGITS:
+                bits = mode >> _DIGITS[tag] & 7
+            elif tag == _MASK:
+                bits |= mode >> 3 & 7
             return _ENTRY.pack(tag, bits, id)
 
-        acl = self.acl and self.acl[: _HEADER.size] + b"".join(entry(*one) for one in _entries(self.acl))
+        acl = self.acl and self.acl[: _HEADER.size] + b"".join(pack_entry(*fields) for fields in _entries(self.acl))
         return replace(self, mode=mode, acl=acl)
 
     def letting_in(self, tag: int, id: int, bits: int) -> FileRights:
-        """Return these rights with an ACL that also lets in a user or a group, depending on the tag."""
+        """Return a copy whose ACL also grants `bits` to a user or a group, depending on the tag."""
         mask = _mask(self.acl)
         entries = {(tag, id): bits & mask if tag & _MASKED else bits for tag, bits, id in _entries(self.acl)}
         entries = entries or {(tag, _MOST_IDS): self.mode >> shift & 7 for tag, shift in _DIGITS.items()}
@@ -63,20 +73,21 @@ class FileRights(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, acl=_HEADER.pack(_ACL_VERSION) + b"".join(packed))
 
     def let_pass(self, uid: int, gids: Collection[int]) -> bool:
-        """Return whether a user with these groups may pass through this folder, as the kernel decides it."""
+        """Return True if a user with these groups may traverse this folder, by the kernel's rules."""
         if uid == self.uid:
             return bool(self.mode >> 6 & _PASS)
-        entries, mask = list(_entries(self.acl)), _mask(self.acl)
+        entries = list(_entries(self.acl))
+        mask = _mask(self.acl)
         for tag, bits, id in entries:
             if tag == _USER and id == uid:
                 return bool(bits & mask & _PASS)
         groups = [(self.gid, self.mode >> 3), *((id, bits & mask) for tag, bits, id in entries if tag == _NAMED_GROUP)]
-        theirs = [bits for gid, bits in groups if gid in gids]
-        return any(bits & _PASS for bits in theirs or [self.mode])
+        matching_bits = [bits for gid, bits in groups if gid in gids]
+        return any(bits & _PASS for bits in matching_bits or [self.mode])
 
 
 class Ownership(msgspec.Struct, frozen=True, kw_only=True):
-    """The owner and group that a configuration asks for, as names or numbers; empty means that it asks for none."""
+    """The configured owner and group, as names or numbers. An empty value means not configured."""
 
     owner: str = ""
     group: str = ""
@@ -91,7 +102,8 @@ class Ownership(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_rights(path: Path) -> FileRights:
     """Return the rights on an existing file or folder. Raises OSError."""
-    stat, acl = path.stat(), _attribute(path, _ACL)
+    stat = path.stat()
+    acl = _attribute(path, _ACL)
     mode = stat.st_mode & 0o777
     for tag, bits, _ in _entries(acl):
         if tag == _GROUP:
@@ -100,35 +112,40 @@ def read_rights(path: Path) -> FileRights:
 
 
 def give_rights(file: int, rights: FileRights, ids: tuple[int, int] = (-1, -1), mode: int | None = None) -> bool:
-    """Give an open file these rights, but the owner and group in `ids`, unless they are -1, and the mode, if any.
+    """Apply permissions to an open file. `ids` (unless -1) and `mode` (unless None) override those in `rights`.
 
-    Without root, the owner and group in `rights` can't always be given. Then the ACL lets them read as before. Return
-    false if there are no ACLs for that. Raises OSError.
+    Without root, the owner and group in `rights` can't always be set. ACL entries then preserve their read access.
+    Return False if that is needed but the file system has no ACLs. Raises OSError.
     """
     os.fchown(file, *ids)
-    new = replace(rights, acl=rights.acl or _attribute(file, _ACL)).with_mode(rights.mode if mode is None else mode)
-    owner, group, others = (new.mode >> digit & 7 for digit in (6, 3, 0))
-    shut_out: list[tuple[int, int, int]] = []
+    new_rights = replace(rights, acl=rights.acl or _attribute(file, _ACL)).with_mode(
+        rights.mode if mode is None else mode
+    )
+    owner_bits, group_bits, other_bits = (new_rights.mode >> shift & 7 for shift in (6, 3, 0))
+    needed_acl_entries: list[tuple[int, int, int]] = []
     if ids[0] == -1 and not _change_ids(file, rights.uid, -1) and rights.uid != _ROOT:
-        shut_out.append((_USER, rights.uid, owner))
+        needed_acl_entries.append((_USER, rights.uid, owner_bits))
     if ids[1] == -1 and not _change_ids(file, -1, rights.gid):
-        shut_out.append((_NAMED_GROUP, rights.gid, group))
-        if mode is None:  # the agent's own group was not let in
-            new = new.with_mode(new.mode & 0o707 | others << 3)
-    shut_out = [one for one in shut_out if one[2] & ~others & _READ]
-    for one in shut_out:
-        new = new.letting_in(*one)
-    os.fchmod(file, new.mode)  # after chown, which clears set-id bits
-    kept = True
-    for name, value in ((_ACL, new.acl), (_LABEL, new.label)):
+        needed_acl_entries.append((_NAMED_GROUP, rights.gid, group_bits))
+        if mode is None:  # the agent's own group had no access before
+            new_rights = new_rights.with_mode(new_rights.mode & 0o707 | other_bits << 3)
+    needed_acl_entries = [
+        (tag, account_id, bits) for tag, account_id, bits in needed_acl_entries if bits & ~other_bits & _READ
+    ]
+    for acl_entry in needed_acl_entries:
+        new_rights = new_rights.letting_in(*acl_entry)
+    os.fchmod(file, new_rights.mode)  # after chown, which clears set-id bits
+    access_preserved = True
+    for name, value in ((_ACL, new_rights.acl), (_LABEL, new_rights.label)):
         if value:
             try:
                 os.setxattr(file, name, value)
             except OSError as error:
                 if error.errno not in _NOT_THERE:
                     raise
-                kept = kept and not (shut_out and name == _ACL)
-    return kept
+                if needed_acl_entries and name == _ACL:
+                    access_preserved = False
+    return access_preserved
 
 
 def remove_acl(file: int) -> None:

@@ -1,1 +1,1 @@
-"""The agent's connection to the server: how it is reached, requests, and reports."""
+"""The agent's connection to the server: credentials, API requests and status reports."""

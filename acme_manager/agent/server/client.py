@@ -1,8 +1,8 @@
-"""The server's API as the agent uses it.
+"""The agent's client for the server's API.
 
-Requests are retried, and sent to other servers, if that is safe. It is for requests that only read, and for any request
-that did not reach a server. A request that may have reached one is never repeated: the CA behind it would see two
-orders. The next run finds out what became of it.
+A request is retried, and sent to other servers, only if that is safe: if it only reads, or if it did not reach a
+server. A request that may have reached a server is never repeated, because the CA would see two orders. The next run
+determines its outcome.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ from acme_manager.util.systemd import how_to_apply
 _log = structlog.get_logger(__name__)
 
 _WHO = {"User-Agent": f"acme-manager-client/{__version__}"}
-_CONNECTIONS = 16  # more than the steps that a run takes at once
-_IDLE = 30.0  # seconds that an unused connection is kept
+_CONNECTIONS = 16  # more than the number of concurrent steps in a run
+_IDLE = 30.0
 _RESTORE_TIMEOUT_SECONDS = 120.0
 _LATE = {HostUse.OLD_SERVED, HostUse.ARRIVING}
 
 
 class Event(msgspec.Struct, frozen=True):
-    """What a server reports about our certificates: their digest, and whether it is a new one.
+    """The server's response to a long poll: the digest of the agent's certificates, and whether it has changed.
 
-    `redeliver` are the destinations that shall get theirs again, with the server's time of that wish.
+    `redeliver` maps each destination that must be deployed to again to the server's time of that request.
     """
 
     digest: str
@@ -63,7 +63,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class AcmeKey(msgspec.Struct, frozen=True):
-    """What an ACME client needs to order with our token's rights, which are limited to `domains`."""
+    """The External Account Binding with which an ACME client orders using the token's rights, limited to `domains`."""
 
     directory: str
     kid: str
@@ -72,7 +72,7 @@ class AcmeKey(msgspec.Struct, frozen=True):
 
 
 class HostCode(msgspec.Struct, frozen=True):
-    """What a host gets for a code: whose certificate, its names, its entry in the configuration, and a token."""
+    """The result of redeeming an enrollment token: the certificate's owner, names and entry, and an API token."""
 
     owner: str
     names: Sequence[str]
@@ -82,39 +82,45 @@ class HostCode(msgspec.Struct, frozen=True):
 
 
 class Manager:
-    """A client for the API. Its methods raise ManagerUnavailable and ManagerRefused.
+    """A client for the server's API. Its methods raise ServerUnavailable and ServerRejectedRequest.
 
-    Those that wait for a CA raise OrderUnderWay if it takes longer: the same request joins the order.
+    Methods that wait for a CA raise OrderUnderWay if the order takes too long; repeating the request joins that order.
     """
 
     def __init__(
         self, access: Access, common: CommonSection, client: httpx.AsyncClient, preference: Preference | None = None
     ) -> None:
-        self._access, self._common, self._client = access, common, client
+        self._access = access
+        self._common = common
+        self._client = client
         self._preference = preference or Preference()
         self._urls = self._preference.order(access.urls)
         self.tokens = [access.token, *access.earlier]
-        self.renewal_due = False  # whether the server has asked us to renew the token
-        self.date: datetime | None = None  # what the server's clock showed when it last answered
-        self.configured = access.urls[0]  # an administrator's address for it
-        self.nodes: tuple[str, ...] | None = None  # those of all nodes, as it has told; None: it has not
+        self.renewal_due = False  # whether the server has asked for the token to be renewed
+        self.date: datetime | None = None  # from the Date header of the last response
+        self.configured = access.urls[0]  # the first URL that the administrator configured
+        self.nodes: tuple[str, ...] | None = None  # as announced by the server; None until it does
 
     async def renew_token(self) -> str:
-        """Return what takes the place of our token. That goes on until its own end, and gets the same answer again."""
-        return self._read(lambda it: str(it["token"]), await self._change("POST", "/token/self/renew"))
+        """Renew the API token and return its successor.
+
+        The old token stays valid until it expires, and renewing it again returns the same successor.
+        """
+        return self._read(lambda document: str(document["token"]), await self._change("POST", "/token/self/renew"))
 
     async def use_code(self, code: str, host: str = "", trouble: str = "") -> HostCode:
-        """Return what a host's code is for, with a token if `host` is given and has none yet; then it is used.
+        """Return the details of an enrollment token.
 
-        With `trouble`, the host only says why it does not use the code.
+        If `host` is given and has no API token yet, the enrollment token is consumed and the result has an API token.
+        With `failure_reason`, the host only reports why it does not use the enrollment token.
         """
         body = {"code": code, "host": host, "trouble": trouble}
-        found = await self._change("POST", "/invitation/host", body, patience=READ_TIMEOUT)
-        return self._read(_host_code, found)
+        document = await self._change("POST", "/invitation/host", body, patience=READ_TIMEOUT)
+        return self._read(_host_code, document)
 
     async def upgrade_script(self) -> str:
         """Return the shell script that upgrades the agent, from the first server that answers."""
-        trouble = ""
+        last_error = ""
         for url in self._urls:
             try:
                 response = await self._client.get(
@@ -122,7 +128,7 @@ class Manager:
                     timeout=httpx.Timeout(READ_TIMEOUT, connect=CONNECT_TIMEOUT),
                 )
             except httpx.HTTPError as error:
-                trouble = why_none(url, error, self._access)
+                last_error = why_none(url, error, self._access)
                 continue
             if response.status_code == httpx.codes.NOT_FOUND:
                 advice = (
@@ -134,26 +140,30 @@ class Manager:
                 )
             if response.is_success and response.headers.get("Content-Type", "").startswith("text/plain"):
                 return response.text
-            trouble = message(response)
+            last_error = message(response)
         raise ManagerUnavailable(
-            f"no server has sent the upgrade script: {trouble}. Check that the server is reachable, then run the "
+            f"no server has sent the upgrade script: {last_error}. Check that the server is reachable, then run the "
             "upgrade again"
         )
 
     async def acme_key(self) -> AcmeKey:
-        """Return our token's ACME key."""
-        limits = self._read(lambda it: tuple(map(str, it.get("domains", ()))), await self._ask("GET", "/token/self"))
-        found = await self._ask("POST", "/token/self/acme-key")  # it changes nothing
-        return self._read(lambda it: AcmeKey(it["directory"], it["kid"], it["hmac_key"], limits), found)
+        """Return the EAB credentials that belong to the API token."""
+        domains = self._read(
+            lambda token: tuple(map(str, token.get("domains", ()))), await self._ask("GET", "/token/self")
+        )
+        document = await self._ask("POST", "/token/self/acme-key")  # this POST changes nothing
+        return self._read(lambda key: AcmeKey(key["directory"], key["kid"], key["hmac_key"], domains), document)
 
     async def issuers(self) -> Sequence[str]:
-        """Return the issuers that our token may use; none if the server doesn't tell, as the Go program."""
+        """Return the issuers that the token may use; none if the server does not list them, like the Go original."""
         with suppress(ManagerRefused):
-            return self._read(lambda it: [str(one["name"]) for one in it], await self._ask("GET", "/issuers"))
+            return self._read(
+                lambda issuers: [str(issuer["name"]) for issuer in issuers], await self._ask("GET", "/issuers")
+            )
         return ()
 
     async def certificates(self) -> Sequence[ListedNames]:
-        """Return the metadata of all our certificates."""
+        """Return the metadata of all certificates of the token's owner."""
         return self._read(_all_listed, await self._ask("GET", "/certificate/metadata"))
 
     async def fetch(self, certificate: Certificate | KnownCertificate) -> StoredCertificate:
@@ -161,45 +171,57 @@ class Manager:
         return self._read(stored_from_json, await self._ask("GET", _path(certificate)))
 
     async def has_revoked(self, entry: KnownCertificate, seen: str) -> bool | None:
-        """Return whether a certificate's version with the fingerprint `seen` is revoked, or about to be.
+        """Return True if the certificate's version with this fingerprint is revoked, or about to be.
 
-        None: the server can't tell.
+        Return None if the server does not provide that information.
         """
         query = _id_of(entry) | {"versions": "true"}
         with suppress(ManagerRefused):
-            found = await self._ask("GET", f"/certificate/metadata?{urlencode(query)}")
-            return self._read(lambda it: _is_revoked(it[0].get("versions"), seen), found)
+            document = await self._ask("GET", f"/certificate/metadata?{urlencode(query)}")
+            return self._read(lambda certificates: _is_revoked(certificates[0].get("versions"), seen), document)
         return None
 
     async def listed_on(self, certificate: Certificate | KnownCertificate, *, old: bool = False) -> Mapping[str, str]:
-        """Return the hosts that have reported within a day that their configuration lists a certificate.
+        """Return the hosts that reported within a day that their configuration lists the certificate.
 
-        With `old`, return instead those that had or showed an earlier version when they last reported, within a week.
-        Each has the fingerprint of what is installed there. Older servers know of none.
+        With `outdated`, return instead the hosts that had installed or served an earlier version in their last report,
+        within a week. Each host maps to its installed fingerprint. Older servers return no hosts.
         """
         try:
-            found = await self._ask("GET", f"/certificate/reports?{urlencode(_id_of(certificate))}")
+            document = await self._ask("GET", f"/certificate/reports?{urlencode(_id_of(certificate))}")
         except ManagerRefused as error:
             if error.status == httpx.codes.NOT_FOUND:
                 return {}
             raise
-        return self._read(lambda its: {it["host"]: it["fingerprint"] for it in its if self._counts(it, old=old)}, found)
+        return self._read(
+            lambda reports: {
+                report["host"]: report["fingerprint"] for report in reports if self._counts(report, old=old)
+            },
+            document,
+        )
 
     def _counts(self, one: Mapping[str, Any], *, old: bool) -> bool:
-        counts = not one["current"] or one.get("use") in _LATE if old else one.get("listed")
-        latest = self.date and self.date - timedelta(days=7 if old else 1)  # by the server's clock
-        return bool(counts) and (latest is None or datetime.fromisoformat(one["reported_at"]) > latest)
+        if old:
+            matches = not one["current"] or one.get("use") in _LATE
+            max_age = timedelta(days=7)
+        else:
+            matches = bool(one.get("listed"))
+            max_age = timedelta(days=1)
+        cutoff = self.date and self.date - max_age  # by the server's clock
+        return matches and (cutoff is None or datetime.fromisoformat(one["reported_at"]) > cutoff)
 
     async def objections(self, params: Mapping[str, Any]) -> Sequence[str]:
-        """Return why a request would fail, as far as that is known without an order, and what to do about it."""
+        """Return why a certificate request would fail, with remedies, as far as the server knows without an order."""
         try:
-            found = await self._change("POST", "/certificate/check", params, patience=READ_TIMEOUT)
+            document = await self._change("POST", "/certificate/check", params, patience=READ_TIMEOUT)
         except ManagerRefused as error:
             if error.status in {httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED}:  # the Go program has no check
                 return []
             raise
-        wrong = self._read(lambda it: [one for one in it["findings"] if one["ok"] is False], found)
-        return [": ".join(filter(None, (one["detail"], one.get("remedy")))) for one in wrong]
+        failures = self._read(
+            lambda result: [finding for finding in result["findings"] if finding["ok"] is False], document
+        )
+        return [": ".join(filter(None, (failure["detail"], failure.get("remedy")))) for failure in failures]
 
     async def create(self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False) -> StoredCertificate:
         """Request a certificate and wait for it.
@@ -210,7 +232,7 @@ class Manager:
         return self._read(stored_from_json, await self._change("POST", path, params))
 
     async def update(self, params: Mapping[str, Any]) -> StoredCertificate:
-        """Have a certificate reissued, or its metadata updated."""
+        """Reissue a certificate, or update its metadata."""
         return self._read(stored_from_json, await self._change("PUT", "/certificate", params))
 
     async def renew(self, certificate: Certificate | KnownCertificate) -> StoredCertificate:
@@ -218,7 +240,7 @@ class Manager:
         return self._read(stored_from_json, await self._change("POST", "/certificate/renew", _id_of(certificate)))
 
     async def delete(self, certificate: Certificate, *, revoke: bool) -> None:
-        """Delete a certificate; with `revoke`, only once it is revoked. One that does not exist is not an error."""
+        """Delete a certificate; with `revoke`, only after it is revoked. A missing certificate is not an error."""
         try:
             path = f"{_path(certificate)}{'&' if certificate.name else '?'}revoke={str(revoke).lower()}"
             await self._change("DELETE", path)
@@ -227,125 +249,133 @@ class Manager:
                 raise
 
     async def events(self, known: str, wait: float, followed: Sequence[str] = ()) -> Event:
-        """Wait until the digest of our certificates differs from `known`, for at most `wait` seconds.
+        """Wait at most `timeout` seconds until the digest of the certificates differs from `last_digest`.
 
-        `followed` limits that to some of them: names, or `issuer/domain`. If a server does not answer, the next one is
-        asked; none is asked twice.
+        `identities` (names, or `issuer/domain`) limits the digest to those certificates. If a server does not respond,
+        the next server is tried; none is tried twice.
         """
-        query = [("digest", known), ("wait", f"{wait:g}"), *(("certificate", one) for one in followed)]
+        query = [("digest", known), ("wait", f"{wait:g}"), *(("certificate", identity) for identity in followed)]
         return self._read(_event, await self._ask("GET", f"/events?{urlencode(query)}", long=wait + CONNECT_TIMEOUT))
 
     async def trust(self, issuer: str) -> tuple[str, str]:
-        """Return the root certificates of an issuer's CA, and the lists of what it has revoked, in PEM."""
-        found = await self._ask("GET", f"/issuers/{quote(issuer, safe='')}/trust")
-        return self._read(lambda it: (str(it["roots"]), str(it["revoked"])), found)
+        """Return the root certificates and the CRLs of an issuer's CA, in PEM."""
+        document = await self._ask("GET", f"/issuers/{quote(issuer, safe='')}/trust")
+        return self._read(lambda bundle: (str(bundle["roots"]), str(bundle["revoked"])), document)
 
     async def droppable_serials(self, issuer: str, serials: Iterable[int]) -> frozenset[int]:
         """Return which of these revoked serial numbers need not stay in an issuer's CRL. This changes nothing."""
         return await self._restore(issuer, {"serials": [f"{serial:x}" for serial in sorted(serials)]})
 
     async def restore_revocations(self, issuer: str, crl: str) -> frozenset[int]:
-        """Have the server revoke again what a CRL (PEM) lists. Returns the serial numbers that need not stay."""
+        """Have the server revoke the certificates in a CRL (PEM) again. Return the serials that the CRL may drop."""
         return await self._restore(issuer, {"crl": crl})
 
     async def _restore(self, issuer: str, body: Mapping[str, Any]) -> frozenset[int]:
         path = f"/issuers/{quote(issuer, safe='')}/revocations/restore"
-        answer = await self._change("POST", path, body, patience=_RESTORE_TIMEOUT_SECONDS)
-        return self._read(lambda document: frozenset(int(serial, 16) for serial in document["droppable"]), answer)
+        response = await self._change("POST", path, body, patience=_RESTORE_TIMEOUT_SECONDS)
+        return self._read(lambda document: frozenset(int(serial, 16) for serial in document["droppable"]), response)
 
     async def report(self, document: Mapping[str, Any]) -> None:
-        """Report what is installed and served on this host."""
+        """Report which certificates are installed and served on this host."""
         await self._change("POST", "/certificate/report", document, patience=READ_TIMEOUT)
 
     async def tell_found(self, document: Mapping[str, Any]) -> None:
-        """Tell which certificates were seen, in requests that are small enough."""
-        found = document["found"]
-        for start in range(0, len(found) or 1, _TOGETHER):
-            part = {**document, "found": found[start : start + _TOGETHER]}
-            await self._change("POST", "/findings", part, patience=READ_TIMEOUT)
+        """Report discovered certificates, in batches of `_DISCOVERY_BATCH_SIZE`."""
+        discovered = document["found"]
+        for start in range(0, len(discovered) or 1, _TOGETHER):
+            batch = {**document, "found": discovered[start : start + _TOGETHER]}
+            await self._change("POST", "/findings", batch, patience=READ_TIMEOUT)
 
     async def _ask(self, method: str, path: str, *, long: float = 0.0) -> Any:
-        """Send a request that only reads; retry it at every server.
+        """Send a read-only request, with retries on every server.
 
-        A `long` one may take so many seconds, and is sent to each server only once.
+        With `long_poll_timeout`, the request may take that many seconds, and is sent to each server only once.
         """
-        trouble = "no server is configured"
-        for attempt in range(len(self._urls) if long else max(self._common.http_client_retry_max + 1, len(self._urls))):
-            asked_for: float | None = None
-            patience = long or (_GLANCE if attempt + 1 < len(self._urls) else READ_TIMEOUT)
+        last_error = "no server is configured"
+        attempts = len(self._urls) if long else max(self._common.http_client_retry_max + 1, len(self._urls))
+        for attempt in range(attempts):
+            retry_after: float | None = None
+            has_untried_server = attempt + 1 < len(self._urls)
+            timeout = long or (_GLANCE if has_untried_server else READ_TIMEOUT)
             try:
-                response = await self._send(method, path, None, patience)
+                response = await self._send(method, path, None, timeout)
             except httpx.HTTPError as error:
-                trouble = why_none(self._urls[0], error, self._access)
+                last_error = why_none(self._urls[0], error, self._access)
                 self._turn_to_the_next()
             else:
                 if response.status_code not in {*_AGAIN, *self._common.http_client_retry_status_code}:
                     return self._document(response)
-                trouble, asked_for = message(response), _retry_after(response)
+                last_error = message(response)
+                retry_after = _retry_after(response)
                 self._turn_to_the_next()
-            everybody_was_asked = (attempt + 1) % len(self._urls) == 0
-            if everybody_was_asked and attempt < self._common.http_client_retry_max and not long:
-                pause = self._pause(attempt, asked_for)
-                _log.debug("server did not answer", path=path, error=trouble, retry_in=round(pause, 3))
-                await trio.sleep(pause)
+            all_servers_tried = (attempt + 1) % len(self._urls) == 0
+            if all_servers_tried and attempt < self._common.http_client_retry_max and not long:
+                delay = self._pause(attempt, retry_after)
+                _log.debug("server did not answer", path=path, error=last_error, retry_in=round(delay, 3))
+                await trio.sleep(delay)
         raise ManagerUnavailable(
             f"no server answered {method} {path.partition('?')[0]} (check that the ACME Manager server is running and "
-            f"reachable): {trouble}"
+            f"reachable): {last_error}"
         )
 
     async def _change(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, *, patience: float | None = None
     ) -> Any:
-        """Send a request that changes something: once, unless it came while the leader changed.
+        """Send a request that changes state. It is repeated only if it arrived during a leader change.
 
-        What the last leader has begun, the next one continues: the same request joins it.
+        The new leader continues the work of the previous leader, and the repeated request joins that work.
         """
-        lost: _LeaderChanges | None = None
+        leader_change: _LeaderChanges | None = None
         for attempt in range(self._common.http_client_retry_max + 1):
             try:
                 return await self._change_once(method, path, body, patience)
             except _LeaderChanges as error:
-                lost = error
+                leader_change = error
             except ManagerRefused as error:
-                if lost is None or error.status != httpx.codes.CONFLICT:
+                if leader_change is None or error.status != httpx.codes.CONFLICT:
                     raise
-                raise lost from error  # it was done: the next run finds the result
+                raise leader_change from error  # the first attempt succeeded: the next run finds the result
             if attempt < self._common.http_client_retry_max:
-                await trio.sleep(self._pause(attempt, lost.pause))
-        assert lost is not None, "there is at least one attempt"
-        raise lost
+                await trio.sleep(self._pause(attempt, leader_change.pause))
+        assert leader_change is not None, "there is at least one attempt"
+        raise leader_change
 
     async def _change_once(self, method: str, path: str, body: Mapping[str, Any] | None, patience: float | None) -> Any:
-        """Send it to the first server that can be reached."""
-        trouble = ""
+        """Send a request that changes state to the first server that can be reached."""
+        last_error = ""
         for _ in self._access.urls:
             try:
                 response = await self._send(method, path, body, patience or self._common.certificate_timeout)
             except httpx.HTTPError as error:
-                trouble = why_none(self._urls[0], error, self._access)
+                last_error = why_none(self._urls[0], error, self._access)
                 # With TLS 1.3, a client learns only after sending that the handshake has failed.
                 if isinstance(error, _UNSENT) or str(error) == NEEDS_CERTIFICATE:
                     self._turn_to_the_next()
                     continue
                 raise ManagerUnavailable(
                     f"{method} {path} was sent, but its outcome is unknown (check `acme-manager-client status` "
-                    f"before you repeat the request): {trouble}"
+                    f"before you repeat the request): {last_error}"
                 ) from error
             # A renewal that was carried out would be carried out again.
-            changing = _LEADERLESS if path == "/certificate/renew" else (*_LEADERLESS, _CUT_OFF)
-            if response.status_code == httpx.codes.SERVICE_UNAVAILABLE and _problem(response).get("type") in changing:
+            retryable_types = _LEADERLESS if path == "/certificate/renew" else (*_LEADERLESS, _CUT_OFF)
+            if (
+                response.status_code == httpx.codes.SERVICE_UNAVAILABLE
+                and _problem(response).get("type") in retryable_types
+            ):
                 self._turn_to_the_next()
                 raise _LeaderChanges(f"{method} {path}: {message(response)}", _retry_after(response))
             if response.is_error and refuses_key(_problem(response)):
                 raise _key_refusal(response, str((body or {}).get("csr", "")))
             if response.status_code in _AGAIN:
-                tried = OrderFailed if response.status_code == httpx.codes.INTERNAL_SERVER_ERROR else ManagerUnavailable
-                kind = OrderUnderWay if _problem(response).get("type") in _UNDER_WAY else tried
-                raise kind(f"{method} {path}: {message(response)}")
+                if _problem(response).get("type") in _UNDER_WAY:
+                    raise OrderUnderWay(f"{method} {path}: {message(response)}")
+                is_order_failure = response.status_code == httpx.codes.INTERNAL_SERVER_ERROR
+                error_class = OrderFailed if is_order_failure else ManagerUnavailable
+                raise error_class(f"{method} {path}: {message(response)}")
             return None if response.status_code == httpx.codes.NO_CONTENT else self._document(response)
         raise ManagerUnavailable(
             f"no server can be reached for {method} {path} (check the network, and that the ACME Manager server is "
-            f"running): {trouble}"
+            f"running): {last_error}"
         )
 
     def _document(self, response: httpx.Response) -> Any:
@@ -368,11 +398,12 @@ class Manager:
             ) from error
 
     def _pause(self, attempt: int, asked_for: float | None) -> float:
-        """Return how long to wait before the next attempt: what the server asks for, but not longer than we want."""
-        least, most = self._common.http_client_retry_wait_min, self._common.http_client_retry_wait_max
+        """Return the seconds until the next attempt: `retry_after` or a random backoff, up to the configured limit."""
+        min_delay = self._common.http_client_retry_wait_min
+        max_delay = self._common.http_client_retry_wait_max
         if asked_for is not None:
-            return min(asked_for, most)
-        return random.uniform(least, max(least, Pauses(least, most).after(attempt)))  # noqa: S311 to spread the load
+            return min(asked_for, max_delay)
+        return random.uniform(min_delay, max(min_delay, Pauses(min_delay, max_delay).after(attempt)))  # noqa: S311 to spread the load
 
     def _turn_to_the_next(self) -> None:
         self._urls.append(self._urls.pop(0))
@@ -391,12 +422,16 @@ class Manager:
             if response.status_code != httpx.codes.UNAUTHORIZED or token == self.tokens[-1]:
                 self.renewal_due = response.headers.get("Token-Renewal") == "due"
                 self.date = parse_http_date(response.headers.get("Date", ""))
-                told = response.headers.get("Cluster-Nodes")
-                certain = response.is_success and self._access.verified and response.url.scheme == "https"
-                if told is not None and certain:  # that the server has sent it
-                    self.nodes = tuple(f"{one}/api/v1" for one in told.split(",") if one.startswith("https://"))
+                cluster_nodes = response.headers.get("Cluster-Nodes")
+                is_server_authenticated = (
+                    response.is_success and self._access.verified and response.url.scheme == "https"
+                )
+                if cluster_nodes is not None and is_server_authenticated:
+                    self.nodes = tuple(
+                        f"{url}/api/v1" for url in cluster_nodes.split(",") if url.startswith("https://")
+                    )
                 return response
-            if token == self.tokens[0]:  # else another task has gone on to the next one
+            if token == self.tokens[0]:  # otherwise another task has already moved on to the next token
                 del self.tokens[0]
 
 
@@ -407,13 +442,13 @@ async def open_manager(
     preference: Preference | None = None,
     connections: KeptOpen[httpx.AsyncClient] | None = None,
 ) -> AsyncIterator[Manager]:
-    """Open the API while the block runs; `preference` and `connections` may outlive it."""
+    """Yield a client for the server's API. `server_selector` and `connections` may outlive the block."""
 
-    def connect() -> httpx.AsyncClient:
-        wire = Connections(access.tls or client_tls(), access.environ, most=_CONNECTIONS, idle=_IDLE)
-        return httpx.AsyncClient(transport=wire, follow_redirects=False, headers=_WHO)
+    def create_http_client() -> httpx.AsyncClient:
+        transport = Connections(access.tls or client_tls(), access.environ, most=_CONNECTIONS, idle=_IDLE)
+        return httpx.AsyncClient(transport=transport, follow_redirects=False, headers=_WHO)
 
-    async with (connections or KeptOpen()).use(access.tls, connect) as client:
+    async with (connections or KeptOpen()).use(access.tls, create_http_client) as client:
         yield Manager(access, common, client, preference)
 
 
@@ -424,8 +459,8 @@ def _host_code(document: Mapping[str, Any]) -> HostCode:
 
 
 def _event(document: Mapping[str, Any]) -> Event:
-    wished = {str(name): int(at) for name, at in document.get("redeliver", {}).items()}
-    return Event(str(document["digest"]), document["changed"] is True, wished)
+    redeliveries = {str(name): int(requested_at) for name, requested_at in document.get("redeliver", {}).items()}
+    return Event(str(document["digest"]), document["changed"] is True, redeliveries)
 
 
 def _id_of(certificate: Certificate | KnownCertificate) -> dict[str, str]:
@@ -441,10 +476,10 @@ def _path(certificate: Certificate | KnownCertificate) -> str:
 def _is_revoked(versions: Sequence[Mapping[str, Any]] | None, seen: str) -> bool | None:
     if versions is None:  # from the Go program
         return None
-    found = [one for one in versions if one["fingerprint"] == seen]
-    if not found:  # what is revoked is destroyed, and then nothing tells which one it was
-        return any(one["destroyed"] for one in versions)
-    return not any(one["valid"] and not one["unrevoked"] for one in found)
+    matching = [version for version in versions if version["fingerprint"] == seen]
+    if not matching:  # revoked versions are destroyed, and their fingerprints with them
+        return any(version["destroyed"] for version in versions)
+    return not any(version["valid"] and not version["unrevoked"] for version in matching)
 
 
 def _all_listed(document: Any) -> Sequence[ListedNames]:
@@ -452,44 +487,49 @@ def _all_listed(document: Any) -> Sequence[ListedNames]:
         return []
     if not isinstance(document, list):
         raise TypeError("not a list")
-    return [ListedNames.of(one) for one in document]
+    return [ListedNames.of(entry) for entry in document]
 
 
 def as_requested(wanted: WantedCertificate, common: CommonSection, csr: str = "") -> dict[str, Any]:
-    """Return the request for a certificate of the configuration. Raises InvalidRequest as `params_of` does."""
-    days, kind = wanted.days or common.cert_days, wanted.key_type or DEFAULT_KEY_TYPE
-    return params_of(attrs.evolve(wanted, days=days, key_type=kind), csr=csr)
+    """Return the request body for a configured certificate. Raises InvalidRequest like `build_request_params`."""
+    days = wanted.days or common.cert_days
+    key_type = wanted.key_type or DEFAULT_KEY_TYPE
+    return params_of(attrs.evolve(wanted, days=days, key_type=key_type), csr=csr)
 
 
 def params_of(certificate: WantedCertificate | Certificate, **others: Any) -> dict[str, Any]:
-    """Return the request for a certificate: to omit a field would change it, and cause a new order.
+    """Return the complete request body for a certificate: omitting a field would change it and cause a new order.
 
-    Empty values are left out, as they mean the same. Raises InvalidRequest for a private key: our server would refuse
-    it, but the Go program's stores it.
+    Empty values are left out, as they mean the same. Raises InvalidRequest if a value contains a private key: this
+    server would reject the key, but the Go original stores it.
     """
-    found = {**{name: getattr(certificate, name) for name in AGENT_SETTINGS}, **others}
-    for name, value in found.items():
+    params = {**{name: getattr(certificate, name) for name in AGENT_SETTINGS}, **others}
+    for name, value in params.items():
         refuse_private_keys(value, name)
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in params.items() if value}
 
 
-WRONG_KEY = -1  # the `verify_code` of our own error
+WRONG_KEY = -1  # `verify_code` of the error raised when the pinned key does not match
 _API = "/api/v1"
 _WRONG_PLACE = "check that -client.manager-url is the URL of the server's API"
 
 
 def why_none(server: str, error: httpx.HTTPError, access: Access | None = None) -> str:
-    """Return why there was no answer from a server."""
-    said = " in time" if isinstance(error, httpx.TimeoutException) else f": {str(error) or type(error).__name__}"
-    # A proxy that is known tells of it itself.
-    if isinstance(error, httpx.ConnectTimeout) or any(isinstance(one, socket.gaierror) for one in causes(error)):
-        way = f"{urlsplit(server).scheme}_proxy (for the service: in /etc/default/acme-manager-client, then restart it)"
-        return f"{server} did not answer{said}; if this host needs a proxy to reach the server, set {way}"
-    return f"{server} did not answer{said}{_remedy(error, access)}"
+    """Describe why a server did not respond, with a remedy if one is known."""
+    detail = " in time" if isinstance(error, httpx.TimeoutException) else f": {str(error) or type(error).__name__}"
+    # If a proxy is configured, its own error says so.
+    if isinstance(error, httpx.ConnectTimeout) or any(isinstance(cause, socket.gaierror) for cause in causes(error)):
+        proxy_setting = (
+            f"{urlsplit(server).scheme}_proxy (for the service: in /etc/default/acme-manager-client, then restart it)"
+        )
+        return f"{server} did not answer{detail}; if this host needs a proxy to reach the server, set {proxy_setting}"
+    return f"{server} did not answer{detail}{_remedy(error, access)}"
 
 
 def _remedy(error: httpx.HTTPError, access: Access | None) -> str:
-    how = " for `setup`, and run it again" if access and access.for_setup else how_to_apply("acme-manager-client")
+    apply_hint = (
+        " for `setup`, and run it again" if access and access.for_setup else how_to_apply("acme-manager-client")
+    )
     if isinstance(error, httpx.ProxyError):
         return "; after changing the proxy variable, restart the agent"
     if str(error) == NEEDS_CERTIFICATE and access and access.client_certificate_file:
@@ -498,47 +538,55 @@ def _remedy(error: httpx.HTTPError, access: Access | None) -> str:
             "certificates to that file, and check that their root is in the server's tls.client_ca_file"
         )
     if str(error) == NEEDS_CERTIFICATE:
-        return f"; set -client.tls-cert-file and -client.tls-key-file{how}"
-    if (untrusted := distrust(error)) is None:
+        return f"; set -client.tls-cert-file and -client.tls-key-file{apply_hint}"
+    untrusted = distrust(error)
+    if untrusted is None:
         return ""
     if untrusted.verify_code == WRONG_KEY:
         return (
             "; if a proxy inspects TLS, exempt the server from inspection; if the server has a new key, change "
-            f"-client.tls-pinned-key{how}"
+            f"-client.tls-pinned-key{apply_hint}"
         )
     return remedy_for(
         untrusted,
         "; if the server's certificate is self-signed, set -client.tls-pinned-key (for `setup`: -pinned-key) to the "
         "tls_key value in the server's log; otherwise set -client.tls-ca-file to a file with the certificate of the "
-        f"server's CA{how}",
-        f"; set -client.manager-url to a host name that the server's certificate covers{how}",
+        f"server's CA{apply_hint}",
+        f"; set -client.manager-url to a host name that the server's certificate covers{apply_hint}",
     )
 
 
 def message(response: httpx.Response) -> str:
-    """Return the server's error message, from the fields that our server and the Go program use, or what came instead.
+    """Return the error message in a response, or a description of the response if it has none.
 
-    Some servers repeat what they were sent, so our token is masked.
+    The message is taken from the fields that this server and the Go original use. The API token is masked, because some
+    servers echo the request.
     """
-    said = [_problem(response).get(member) for member in ("detail", "error", "err")]
-    text = next((one for one in said if isinstance(one, str) and one), None) or foreign(response)
+    candidates = [_problem(response).get(member) for member in ("detail", "error", "err")]
+    text = next((candidate for candidate in candidates if isinstance(candidate, str) and candidate), None) or foreign(
+        response
+    )
     token = response.request.headers.get("Authorization", "").removeprefix("Bearer ")
     return text.replace(token, "***") if token else text
 
 
 def foreign(response: httpx.Response) -> str:
-    """Describe a response that our API doesn't give: what it is, and where it came from."""
-    url, status = _public(str(response.request.url)), f"(HTTP status {response.status_code})"
-    likely = response.extensions.get(DOUBT) or ("" if response.is_server_error else _WRONG_PLACE)
+    """Describe a response that does not come from the API: its content, and the URL that sent it."""
+    url = _public(str(response.request.url))
+    status = f"(HTTP status {response.status_code})"
+    advice = response.extensions.get(DOUBT) or ("" if response.is_server_error else _WRONG_PLACE)
     if response.has_redirect_location:
-        target, path = _public(urljoin(url, response.headers["Location"])), url.partition(_API)[2]
-        moved = target.endswith(_API + path)
-        how = how_to_apply("acme-manager-client")
-        remedy = f"set -client.manager-url to {target.removesuffix(path)}{how}" if moved else likely
+        target = _public(urljoin(url, response.headers["Location"]))
+        path = url.partition(_API)[2]
+        api_has_moved = target.endswith(_API + path)
+        apply_hint = how_to_apply("acme-manager-client")
+        remedy = f"set -client.manager-url to {target.removesuffix(path)}{apply_hint}" if api_has_moved else advice
         return f"{url} redirects to {target} {status}; {remedy}"
-    kind = response.headers.get("Content-Type", "").partition(";")[0].strip()
-    what = "nothing" if not response.content else page_in(kind, response.text) or kind or "unknown data"
-    return f"{url} answered with {what} {status}" + (likely and f"; {likely}")
+    content_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
+    content = (
+        "nothing" if not response.content else page_in(content_type, response.text) or content_type or "unknown data"
+    )
+    return f"{url} answered with {content} {status}" + (advice and f"; {advice}")
 
 
 def _public(url: str) -> str:
@@ -550,26 +598,26 @@ def _public(url: str) -> str:
 T = TypeVar("T")
 
 _TOGETHER = 200  # certificates in a request
-READ_TIMEOUT = 60.0  # seconds for a request that does not wait for the CA
+READ_TIMEOUT = 60.0  # for a request that does not wait for the CA
 CONNECT_TIMEOUT = 10.0
-_GLANCE = 10.0  # the same as long as there is another server to ask
+_GLANCE = 10.0  # applies while there is another server to try
 _AGAIN = frozenset({429, 500, 502, 503, 504})
 _UNSENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
-_UNDER_WAY = ("/problems/order-under-way", "/problems/operation-in-progress")  # types of problems
-_LEADERLESS = ("/problems/not-leader", "/problems/no-quorum", "/problems/ring-not-ready")  # nothing has been done
-_CUT_OFF = "/problems/outcome-unknown"  # the leader was lost meanwhile
+_UNDER_WAY = ("/problems/order-under-way", "/problems/operation-in-progress")
+_LEADERLESS = ("/problems/not-leader", "/problems/no-quorum", "/problems/ring-not-ready")  # nothing was done
+_CUT_OFF = "/problems/outcome-unknown"  # the leader was lost during the request
 
 
 class ManagerUnavailable(AcmeManagerError):
-    """No server gave a usable answer; retrying later may help."""
+    """No server gave a usable response; retrying later may help."""
 
 
 class OrderFailed(ManagerUnavailable):
-    """The server has tried in vain, and the CA may have counted it."""
+    """The server's order failed, and the CA may have counted it towards its rate limits."""
 
 
 class _LeaderChanges(ManagerUnavailable):
-    """The request can be sent again in `pause` seconds; None: not said."""
+    """The cluster is changing its leader. Repeat the request after `retry_after` seconds; None if not specified."""
 
     def __init__(self, message: str, pause: float | None) -> None:
         super().__init__(message)
@@ -591,11 +639,11 @@ class KeyRefused(AcmeManagerError):
 
 
 class _KeyRefusedByServer(KeyRefused, ManagerRefused):
-    """Nothing was ordered."""
+    """The server rejected the key, so nothing was ordered."""
 
 
 class _KeyRefusedByCa(KeyRefused, OrderFailed):
-    """The CA may have counted the order."""
+    """The CA rejected the key, and may have counted the order."""
 
 
 def _key_refusal(response: httpx.Response, csr: str) -> KeyRefused:
@@ -610,27 +658,27 @@ def _key_refusal(response: httpx.Response, csr: str) -> KeyRefused:
 
 @attrs.frozen(kw_only=True)
 class Access:
-    """How to reach the servers, and our token. URLs end in `/api/v1`."""
+    """The servers' URLs, which end in `/api/v1`, with the API token and the TLS and proxy settings."""
 
     urls: tuple[str, ...]
     token: str = attrs.field(repr=False)
-    earlier: tuple[str, ...] = attrs.field(default=(), repr=False)  # to try next if a server refuses it
-    remedy: str = ""  # where the token is from, and what to do with a new one
+    earlier: tuple[str, ...] = attrs.field(default=(), repr=False)  # tried next if `token` is rejected
+    remedy: str = ""  # where the token comes from, and how to replace it
     tls: ssl.SSLContext | None = None  # None: the system's CAs are trusted
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # specifies proxies
-    verified: bool = True  # whether the servers have to prove by TLS who they are
+    verified: bool = True  # whether the servers' certificates are verified
     client_certificate_file: str = ""  # for error messages
     for_setup: bool = False  # advice refers to the flags of `setup`, not those of the service
 
 
 @attrs.define(eq=False)
 class Preference:
-    """Which server to ask first: the last one used, so that an unavailable server costs its timeout only once."""
+    """Remembers the server that was used last, so that an unavailable server costs its timeout only once."""
 
     url: str = ""
 
     def order(self, urls: Sequence[str]) -> list[str]:
-        """Return the servers in the order to ask them."""
+        """Return the URLs in the order in which to try them, starting with the preferred server."""
         first = urls.index(self.url) if self.url in urls else 0
         return [*urls[first:], *urls[:first]]
 

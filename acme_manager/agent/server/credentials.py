@@ -1,11 +1,10 @@
-"""Access to the servers: URLs, token and TLS, from flags, variables, files and systemd's credentials.
+"""Resolves the servers' URLs, API token and TLS settings from flags, variables, files and systemd credentials.
 
-Beside the certificates, the agent keeps the addresses of all nodes, and its renewed token. With the addresses, a host
-can start while the node is off that it was set up with. Whoever answers there still has to prove by TLS to be the
-server, as at the configured addresses.
+Next to the certificates, the agent stores the URLs of all nodes and its renewed token. With the URLs, a host can start
+while the node that it was set up with is down. Those nodes must authenticate by TLS, like the configured ones.
 
-An administrator's token stays where they have put it: the file may be read-only, and others may use it. What it was
-renewed to is encrypted with it. So a copy of the folder lets nobody in, and a new token takes the place of all earlier
+The configured token is never overwritten: its file may be read-only or shared. The renewed token is encrypted with the
+configured token. A copy of the folder therefore grants no access, and configuring a new token replaces all earlier
 ones.
 """
 
@@ -43,7 +42,7 @@ from acme_manager.net.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.util.files import read_value
 
 _log = structlog.get_logger(__name__)
-CREDENTIAL = "acme-manager-token"  # systemd's, which contains our token (`LoadCredential=` in the unit)
+CREDENTIAL = "acme-manager-token"  # the systemd credential with the token (`LoadCredential=`)
 
 _PIN = "-client.tls-pinned-key"
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
@@ -51,7 +50,8 @@ _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 
 def access(flags: ClientFlags, environ: Mapping[str, str]) -> Access:
     """Return the servers' URLs, the administrator's token and the TLS settings. Raises ConfigInvalid."""
-    urls, (token, remedy) = _urls(flags, environ), _token(flags, environ)
+    urls = _urls(flags, environ)
+    token, remedy = _token(flags, environ)
     if flags.tls_pinned_key and any(url.startswith("http:") for url in urls):
         raise _wrong(_PIN, "needs a server URL with https://, because the server's key can't be verified without TLS")
     return Access(
@@ -66,12 +66,12 @@ def access(flags: ClientFlags, environ: Mapping[str, str]) -> Access:
 
 
 def access_for_code(url: str, flags: ClientFlags, tokens: Sequence[str], environ: Mapping[str, str]) -> Access:
-    """Return how `setup` reaches the server, with the TLS settings in `flags`. Raises ConfigInvalid."""
-    token, *earlier = tokens or ("",)
+    """Return the connection settings for `setup`, with the TLS settings in `flags`. Raises ConfigInvalid."""
+    token, *fallback_tokens = tokens or ("",)
     return Access(
         urls=_reachable((url,), environ),
         token=token,
-        earlier=tuple(earlier),
+        earlier=tuple(fallback_tokens),
         tls=_tls(flags),
         environ=environ,
         client_certificate_file=flags.client_cert_file,
@@ -81,54 +81,61 @@ def access_for_code(url: str, flags: ClientFlags, tokens: Sequence[str], environ
 
 def _urls(flags: ClientFlags, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return the servers' URLs. As in the Go original, the variable applies only while the flag has its default."""
-    where, given = "-client.manager-url", flags.manager_url
-    if given == DEFAULT_URL and (named := environ.get("ACME_MANAGER_URL", "").strip()):
-        where, given = "ACME_MANAGER_URL", named
+    setting = "-client.manager-url"
+    url_list = flags.manager_url
+    if url_list == DEFAULT_URL:
+        from_environment = environ.get("ACME_MANAGER_URL", "").strip()
+        if from_environment:
+            setting = "ACME_MANAGER_URL"
+            url_list = from_environment
     try:
-        urls = tuple(readers.http_url(one.strip()) for one in given.split(",") if one.strip())
+        urls = tuple(readers.http_url(url.strip()) for url in url_list.split(",") if url.strip())
     except ValueError as error:
-        raise _wrong(where, str(error)) from None
+        raise _wrong(setting, str(error)) from None
     if not urls:
-        raise _wrong(where, f"is empty: it must be a URL like {DEFAULT_URL}")
+        raise _wrong(setting, f"is empty: it must be a URL like {DEFAULT_URL}")
     if not all(url.endswith("/api/v1") for url in urls):
-        raise _wrong(where, "must end with /api/v1")  # what follows instead may be secret
+        raise _wrong(setting, "must end with /api/v1")  # don't quote the URL: its end may be secret
     return urls
 
 
 def _reachable(urls: tuple[str, ...], environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return the URLs. Raises ConfigInvalid if the environment specifies an unusable proxy for each of them."""
-    trouble = None
+    first_error = None
     for url in urls:
         try:
             proxy_for(url, environ)
         except ProxyUnusable as error:
-            trouble = trouble or Complaint(error.variable, error.why)
+            first_error = first_error or Complaint(error.variable, error.why)
         else:
             return urls
-    raise ConfigInvalid("environment", [trouble] if trouble else [])
+    raise ConfigInvalid("environment", [first_error] if first_error else [])
 
 
 def _token(flags: ClientFlags, environ: Mapping[str, str]) -> tuple[str, str]:
-    """Return the first token found in: flag, file, systemd's credential, variable; and what to do with a new one."""
-    restart = "replace the token there, and restart the agent if it is running"
+    """Return the API token, and advice on how to replace it.
+
+    The sources are tried in this order: flag, file, systemd credential, environment variable.
+    """
+    restart_advice = "replace the token there, and restart the agent if it is running"
     if flags.manager_token:
         token = _checked("-client.manager-token", "its value", flags.manager_token)
-        return token, f"the token is from -client.manager-token: {restart}"
+        return token, f"the token is from -client.manager-token: {restart_advice}"
     folder = environ.get("CREDENTIALS_DIRECTORY", "")
     credential = Path(folder) / CREDENTIAL if folder else None
-    copied = credential is not None and credential.exists()
+    has_credential = credential is not None and credential.exists()
     # The unit names the file. An agent that may not read it (`User=`), or has another credential, has systemd's copy.
     file = Path(flags.token_file)
-    if flags.token_file and (not copied or (os.access(file, os.R_OK) and file.stat().st_size > 0)):
+    if flags.token_file and (not has_credential or (os.access(file, os.R_OK) and file.stat().st_size > 0)):
         token = _content("-client.token-file", file)
         return token, (
             f"the token is read from {flags.token_file}: write a valid token to that file, and the next run uses it"
         )
-    if credential is not None and copied:
+    if credential is not None and has_credential:
         token = _content("CREDENTIALS_DIRECTORY", credential)
         return token, (
             f"the token is from the systemd credential {CREDENTIAL}, whose file is set by LoadCredential= in the "
-            f"agent's unit: {restart}"
+            f"agent's unit: {restart_advice}"
         )
     if not environ.get("ACME_MANAGER_TOKEN", "").strip():
         raise _wrong(
@@ -136,7 +143,7 @@ def _token(flags: ClientFlags, environ: Mapping[str, str]) -> tuple[str, str]:
             f"no token: set this flag to a file, set ACME_MANAGER_TOKEN, or load the systemd credential {CREDENTIAL}",
         )
     token = _checked("ACME_MANAGER_TOKEN", "its value", environ["ACME_MANAGER_TOKEN"])
-    return token, f"the token is from ACME_MANAGER_TOKEN: {restart}"
+    return token, f"the token is from ACME_MANAGER_TOKEN: {restart_advice}"
 
 
 def _content(where: str, path: Path) -> str:
@@ -150,26 +157,32 @@ def _content(where: str, path: Path) -> str:
 
 
 def _checked(where: str, source: str, text: str) -> str:
-    """Return the token in a text as people save and paste it. Raises ConfigInvalid, whose message never quotes it."""
-    token, plain = unwrapped(text), text.strip()
+    """Extract the token from text as users save and paste it. Raises ConfigInvalid, which never quotes the token."""
+    token = unwrapped(text)
+    stripped = text.strip()
     if _BASE64.fullmatch(token):
         return token
-    if plain.isascii() and plain.isprintable() and " " not in plain:
-        return plain  # the server says what is wrong with it
-    odd = next((one for one in token if not _BASE64.fullmatch(one)), "=")
-    what = "more than one token" if odd == "=" else f"the character U+{ord(odd):04X}, which is not valid in a token"
-    raise _wrong(where, f"{source} can't be used: it contains {what}. Copy the token again")
+    if stripped.isascii() and stripped.isprintable() and " " not in stripped:
+        return stripped  # the server reports why it is invalid
+    invalid_character = next((character for character in token if not _BASE64.fullmatch(character)), "=")
+    problem = (
+        "more than one token"
+        if invalid_character == "="
+        else f"the character U+{ord(invalid_character):04X}, which is not valid in a token"
+    )
+    raise _wrong(where, f"{source} can't be used: it contains {problem}. Copy the token again")
 
 
 def _tls(flags: ClientFlags) -> ssl.SSLContext:
     return _context(flags, state_of_trust(flags.tls_ca_file, flags.client_cert_file, flags.client_key_file))
 
 
-@lru_cache(1)  # it takes longer than the rest of a run in which nothing is to be done
+@lru_cache(1)  # building a context takes longer than the rest of an idle run
 def _context(flags: ClientFlags, _files: tuple[object, ...]) -> ssl.SSLContext:
     if flags.tls_skip_verify:  # as in the Go original, files that can't be used are no error then
         context = client_tls()
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         with suppress(OSError):
             load_certificate_and_key(context, flags.client_cert_file, flags.client_key_file)
         return context
@@ -186,7 +199,7 @@ def _context(flags: ClientFlags, _files: tuple[object, ...]) -> ssl.SSLContext:
 
 
 def _trust(flags: ClientFlags) -> ssl.SSLContext:
-    """Return a context that knows the server by its key, if that is given, else by its CA."""
+    """Return a context that verifies the server by its pinned key if one is given, otherwise by its CA."""
     if flags.tls_pinned_key:
         try:
             return pinned_context(read_pins(flags.tls_pinned_key))
@@ -206,34 +219,32 @@ _HASH = re.compile(r"[A-Za-z0-9+/]{43}=")
 
 def read_pins(text: str) -> Collection[str]:
     """Read one key or several, separated as in curl or by commas. Raises ValueError."""
-    found = [one.removeprefix(PIN) for one in _BETWEEN.split(text.strip().strip("\"'")) if one]
-    if not found or not all(map(_HASH.fullmatch, found)):
+    digests = [pin.removeprefix(PIN) for pin in _BETWEEN.split(text.strip().strip("\"'")) if pin]
+    if not digests or not all(map(_HASH.fullmatch, digests)):
         raise ValueError(
             f"must be {PIN} followed by a SHA-256 hash in base64, as printed by `acme-manager-server init`"
         )
-    return frozenset(PIN + one for one in found)
+    return frozenset(PIN + digest for digest in digests)
 
 
 def pinned_context(pins: Collection[str]) -> ssl.SSLContext:
     """Return a context that accepts only servers with one of these keys. Nothing is sent to any other."""
 
-    class Connection(ssl.SSLObject):
+    class PinVerifyingSslObject(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
-            shown = self.getpeercert(binary_form=True)
-            assert shown is not None, "a server shows a certificate in every handshake"
-            key = pin_of(spki(x509.load_der_x509_certificate(shown)))
+            certificate_der = self.getpeercert(binary_form=True)
+            assert certificate_der is not None, "a server shows a certificate in every handshake"
+            key = pin_of(spki(x509.load_der_x509_certificate(certificate_der)))
             if key not in pins:
                 error = ssl.SSLCertVerificationError("the server's public key does not match the pinned key")
-                error.verify_code, error.verify_message = (
-                    WRONG_KEY,
-                    (f"the server's key is {key}, which is not the pinned key"),
-                )
+                error.verify_code = WRONG_KEY
+                error.verify_message = f"the server's key is {key}, which is not the pinned key"
                 raise error
 
     context = any_server()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.sslobject_class = Connection
+    context.sslobject_class = PinVerifyingSslObject
     return context
 
 
@@ -241,28 +252,29 @@ def _wrong(where: str, message: str) -> ConfigInvalid:
     return ConfigInvalid("command line" if where.startswith("-") else "environment", [Complaint(where, message)])
 
 
-_NONCE = 12  # bytes
-_MOST = 16  # administrators' tokens of which a folder keeps the renewed one, for agents that share it
+_NONCE = 12
+_MOST = 16  # one per configured token, for agents that share the folder
 
 
 @attrs.define(eq=False, repr=False)
 class RenewedToken:
-    """What the administrator's token was renewed to. The files block: call what reads or writes them in a thread."""
+    """Renews the configured API token and stores its successors. Call `list_tokens` and `save` in a thread."""
 
     _unsaved: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)
-    """What could not be written yet, by the administrator's token."""
+    """Renewed tokens that are not written to disk yet, by configured token."""
 
     def tokens(self, folder: Path | None, given: str) -> tuple[str, ...]:
-        """Return the tokens to try, the newest first: a server that has gone back in time knows only an older one."""
+        """Return the tokens to try, newest first: a server whose storage was rolled back knows only an older token."""
         return *(self._unsaved.get(given) or _read(folder, given)), given
 
     async def renew(self, manager: Manager) -> None:
-        """Replace the token if the server says that it is time. If that fails, the next run tries it again."""
+        """Renew the token if the server has asked for it. After a failure, the next run retries."""
         if not manager.renewal_due:
             return
-        sent, given = manager.tokens[0], manager.tokens[-1]
+        current_token = manager.tokens[0]
+        configured_token = manager.tokens[-1]
         try:
-            new = await manager.renew_token()
+            new_token = await manager.renew_token()
         except (ManagerUnavailable, ManagerRefused) as error:
             _log.warning(
                 "the API token could not be renewed, the next run retries. If this repeats, fix the cause in the err "
@@ -270,52 +282,59 @@ class RenewedToken:
                 err=str(error),
             )
             return
-        if new != sent:
-            self._unsaved[given] = (new,) if sent == given else (new, sent)
+        if new_token != current_token:
+            self._unsaved[configured_token] = (
+                (new_token,) if current_token == configured_token else (new_token, current_token)
+            )
 
     def save(self, folder: Path | None) -> str:
-        """Write what is not written yet, and return what is wrong with that."""
-        for given, tokens in tuple(self._unsaved.items()):
+        """Write the unsaved tokens to disk. Return an error message, or "" on success."""
+        for configured_token, tokens in tuple(self._unsaved.items()):
             if folder is None:
                 return (
                     "the renewed API token will be lost when the agent stops: set certificate_dir in 'common', where "
                     "the agent stores the token"
                 )
             try:
-                _write(folder, given, tokens)
+                _write(folder, configured_token, tokens)
             except OSError as error:
-                why = f"{error.filename or folder}: {error.strerror}"
-                return f"the renewed API token will be lost when the agent stops, because it can't be saved: {why}"
-            del self._unsaved[given]
+                reason = f"{error.filename or folder}: {error.strerror}"
+                return f"the renewed API token will be lost when the agent stops, because it can't be saved: {reason}"
+            del self._unsaved[configured_token]
             _log.info("API token renewed")
         return ""
 
 
 def _read(folder: Path | None, given: str) -> tuple[str, ...]:
-    """Return the tokens that were kept for an administrator's."""
+    """Return the renewed tokens that are stored for a configured token."""
     try:
         lines = (folder / TOKENS).read_text().splitlines() if folder else []
     except (OSError, UnicodeDecodeError):
         return ()
-    return next((tokens for line in lines if (tokens := _opened(line, given))), ())
+    for line in lines:
+        tokens = _opened(line, given)
+        if tokens:
+            return tokens
+    return ()
 
 
 def _write(folder: Path, given: str, tokens: tuple[str, ...]) -> None:
-    """Keep tokens in place of those that were kept for the same administrator's. Raises OSError."""
+    """Store renewed tokens, replacing those of the same configured token. Raises OSError."""
     make_folder(folder, None)
     with locked(folder):
-        file, nonce = folder / TOKENS, os.urandom(_NONCE)
-        before = file.read_text(errors="replace").splitlines() if file.exists() else []
-        others = [line for line in before if not _opened(line, given)]
-        sealed = nonce + _cipher(given).encrypt(nonce, " ".join(tokens).encode(), None)
-        write_whole(file, "\n".join([base64.b64encode(sealed).decode(), *others[: _MOST - 1], ""]))
+        file = folder / TOKENS
+        nonce = os.urandom(_NONCE)
+        existing_lines = file.read_text(errors="replace").splitlines() if file.exists() else []
+        other_lines = [line for line in existing_lines if not _opened(line, given)]
+        encrypted = nonce + _cipher(given).encrypt(nonce, " ".join(tokens).encode(), None)
+        write_whole(file, "\n".join([base64.b64encode(encrypted).decode(), *other_lines[: _MOST - 1], ""]))
 
 
 def _opened(line: str, given: str) -> tuple[str, ...]:
-    """Return the tokens in a line, if it was written for this administrator's."""
+    """Return the tokens in a line, or none if the line was encrypted with another configured token."""
     with suppress(InvalidTag, ValueError):
-        sealed = base64.b64decode(line, validate=True)
-        return tuple(_cipher(given).decrypt(sealed[:_NONCE], sealed[_NONCE:], None).decode().split())
+        encrypted = base64.b64decode(line, validate=True)
+        return tuple(_cipher(given).decrypt(encrypted[:_NONCE], encrypted[_NONCE:], None).decode().split())
     return ()
 
 
@@ -326,12 +345,12 @@ def _cipher(given: str) -> AESGCM:
 
 
 def with_others(folder: Path | None, configured: Sequence[str]) -> tuple[str, ...]:
-    """Return the configured addresses, and after them those that the server there has told. It blocks."""
+    """Return the configured URLs, followed by the saved URLs of the cluster's nodes. This function blocks."""
     return tuple(dict.fromkeys((*configured, *_nodes_of(folder, configured[0]))))
 
 
 def note_nodes(folder: Path | None, manager: Manager) -> None:
-    """Keep the addresses that the server has told, in place of those that it has told before. It blocks."""
+    """Save the node URLs that the server announced, replacing the earlier list. This function blocks."""
     if folder is None or manager.nodes is None or _nodes_of(folder, manager.configured) == manager.nodes:
         return
     try:
@@ -347,7 +366,7 @@ def note_nodes(folder: Path | None, manager: Manager) -> None:
 
 
 def _nodes_of(folder: Path | None, configured: str) -> tuple[str, ...]:
-    """Return what the server at this address has told; none if somebody has configured another since."""
+    """Return the saved node URLs; none if they were saved while another server URL was configured."""
     try:
         record = json.loads((folder / NODES).read_text()) if folder else {}
         return tuple(map(readers.http_url, record["nodes"])) if record["of"] == configured else ()

@@ -14,15 +14,15 @@ _NEW_KEY_ADVICE = re.compile(r"create (another|a new) key")
 
 def refuses_key(problem: Mapping[str, Any]) -> bool:
     """Return whether a problem document says that the server or the CA does not accept the key of the CSR."""
-    for complaint in _objects(problem.get("complaints")):
-        if complaint.get("field") == "csr" and _NEW_KEY_ADVICE.search(str(complaint.get("detail"))):
+    for validation_error in _objects(problem.get("complaints")):
+        if validation_error.get("field") == "csr" and _NEW_KEY_ADVICE.search(str(validation_error.get("detail"))):
             return True
-    of_ca = problem.get("issuer_problem")
-    if not isinstance(of_ca, Mapping):
+    ca_problem = problem.get("issuer_problem")
+    if not isinstance(ca_problem, Mapping):
         return False
     return any(
         is_key_refusal(str(part.get("type")).rpartition(":")[2], str(part.get("detail")))
-        for part in (of_ca, *_objects(of_ca.get("subproblems")))
+        for part in (ca_problem, *_objects(ca_problem.get("subproblems")))
     )
 
 

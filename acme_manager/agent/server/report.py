@@ -1,4 +1,4 @@
-"""The report to the server about this host: installed certificates, and which of them services show."""
+"""Builds and sends this host's status report: the installed certificates, and whether services serve them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from acme_manager.agent.planning import Situation, Subject
 from acme_manager.agent.server.client import Manager, ManagerRefused
 from acme_manager.agent.state.model import KnownCertificate
 from acme_manager.agent.verification.probe import ProbeResult
-from acme_manager.domain import host_report as told
+from acme_manager.domain import host_report
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.clock_skew import waits
 from acme_manager.domain.discovery import AGENT
@@ -26,7 +26,7 @@ from acme_manager.errors import AcmeManagerError
 _log = structlog.get_logger(__name__)
 
 _DAY = 86400.0
-_AGAIN = 3600.0  # seconds: for the server, hosts that have not reported for a week are silent
+_AGAIN = 3600.0  # the server counts a host as offline after a week without a report
 _FOREIGN = re.compile(r"[^A-Za-z0-9._:-]")
 
 
@@ -36,41 +36,46 @@ def this_host() -> str:
 
 
 async def listed_elsewhere(manager: Manager, certificate: Certificate | KnownCertificate) -> Mapping[str, str]:
-    """Return the other hosts that list a certificate, with the fingerprints of what they have installed."""
-    return {host: seen for host, seen in (await manager.listed_on(certificate)).items() if host != this_host()}
+    """Return the other hosts whose configuration lists a certificate, with their installed fingerprints."""
+    return {
+        host: fingerprint for host, fingerprint in (await manager.listed_on(certificate)).items() if host != this_host()
+    }
 
 
 def report_of(
     host: str, situation: Situation, looks: Mapping[str, ProbeResult], at: float, *, pull: bool = False
-) -> told.Report:
-    """Build a report from what a run has found on disk, and of services: `looks`, by identity, in Unix seconds `at`.
+) -> host_report.Report:
+    """Build a report from the files on disk and the `probe_results`, by identity. `probed_at` is in Unix seconds.
 
     If there are more certificates than the server accepts, the last ones by name are left out. In pull mode (`pull`),
-    a host has what the server has, whatever its configuration lists.
+    no certificate is reported as listed, because the host installs the server's certificates whatever its configuration
+    lists.
     """
-    found = [
+    certificates = [
         _installed(situation.subject(identity), looks.get(identity), at, pull=pull)
         for identity, disk in sorted(situation.disk.items())
         if disk.fingerprint
     ]
-    return told.Report(host=host, version=__version__, certificates=tuple(found[: told.MOST_CERTIFICATES]))
+    return host_report.Report(
+        host=host, version=__version__, certificates=tuple(certificates[: host_report.MOST_CERTIFICATES])
+    )
 
 
 class Reporter:
     """Sends a host's report when something has changed, otherwise once an hour."""
 
     def __init__(self) -> None:
-        self.last: told.Report | None = None  # of this host
-        self._sent = dict[str, tuple[told.Facts, float]]()  # by host, with when the next one is due
-        self._found: tuple[Sequence[Mapping[str, str]], float] = (), 0.0  # likewise
+        self.last: host_report.Report | None = None  # the latest report about this host
+        self._sent = dict[str, tuple[host_report.Facts, float]]()  # with the next due time
+        self._found: tuple[Sequence[Mapping[str, str]], float] = (), 0.0  # with the next due time
 
-    async def offer(self, manager: Manager, report: told.Report, now: float) -> None:
+    async def offer(self, manager: Manager, report: host_report.Report, now: float) -> None:
         """Send a report if it is due; `now` is in Unix seconds. Failures are only logged."""
-        last, due = self._sent.get(report.host, (None, 0.0))
-        if report.facts == last and waits(due, now, _AGAIN):
+        last_facts, due_at = self._sent.get(report.host, (None, 0.0))
+        if report.facts == last_facts and waits(due_at, now, _AGAIN):
             return
         try:
-            await manager.report(told.report_to_json(report))
+            await manager.report(host_report.report_to_json(report))
         except ManagerRefused as error:
             if error.status != httpx.codes.NOT_FOUND:  # the server does not support reports
                 _log.warning(
@@ -90,43 +95,48 @@ class Reporter:
         self._sent[report.host] = report.facts, now + _AGAIN
 
     async def offer_found(self, manager: Manager, found: Sequence[Mapping[str, str]], now: float) -> None:
-        """Tell which certificates of others this host has, if that has changed, otherwise once a day."""
-        last, due = self._found
-        if found == last and waits(due, now, _DAY):
+        """Report this host's discovered certificates if they have changed, otherwise once a day."""
+        last_discovered, due_at = self._found
+        if found == last_discovered and waits(due_at, now, _DAY):
             return
-        pause = _DAY
+        interval = _DAY
         try:
             await manager.tell_found({"by": AGENT.format(this_host()), "complete": True, "found": found})
         except AcmeManagerError as error:  # the server may be older
             _log.debug("discovered certificates could not be reported to the server", err=str(error))
-            pause = _AGAIN
-        self._found = found, now + pause
+            interval = _AGAIN
+        self._found = found, now + interval
 
 
-def _installed(one: Subject, look: ProbeResult | None, at: float, *, pull: bool) -> told.Installed:
-    wanted, present, entry, seen = one.wanted, one.present, one.entry, one.disk.fingerprint
-    named = next(
-        (known for known in (wanted, present, entry) if known is not None),
+def _installed(one: Subject, look: ProbeResult | None, at: float, *, pull: bool) -> host_report.Installed:
+    configured = one.wanted
+    server_certificate = one.present
+    entry = one.entry
+    fingerprint = one.disk.fingerprint
+    name_source = next(
+        (candidate for candidate in (configured, server_certificate, entry) if candidate is not None),
         KnownCertificate(issuer="", domain="", name=one.identity),
     )
-    return told.Installed(
-        issuer=named.issuer,
-        domain=named.domain,
-        name=named.name,
-        fingerprint=seen,
-        serial=present.serial if present is not None and present.fingerprint == seen else "",
+    return host_report.Installed(
+        issuer=name_source.issuer,
+        domain=name_source.domain,
+        name=name_source.name,
+        fingerprint=fingerprint,
+        serial=server_certificate.serial
+        if server_certificate is not None and server_certificate.fingerprint == fingerprint
+        else "",
         installed_at=_time(entry.installed_at) if entry is not None and entry.installed_at else "",
-        check=wanted.check.partition(" ")[0] if wanted is not None else "",
+        check=configured.check.partition(" ")[0] if configured is not None else "",
         served=None if look is None or look.unseen else served_as(look, look.why, at),
         unseen=printable(look.why) if look is not None and look.unseen else "",
-        listed=wanted is not None and not pull,
-        keep_key=wanted is not None and wanted.key_renewal is KeyRenewal.KEEP,
+        listed=configured is not None and not pull,
+        keep_key=configured is not None and configured.key_renewal is KeyRenewal.KEEP,
     )
 
 
-def served_as(shown: ProbeResult, why: str, at: float) -> told.Served:
-    """Return what a service has shown at a time (Unix seconds) as a report has it."""
-    return told.Served(
+def served_as(shown: ProbeResult, why: str, at: float) -> host_report.Served:
+    """Convert a probe result to its form in a report. `probed_at` is in Unix seconds."""
+    return host_report.Served(
         ok=shown.ok,
         why=printable(why),
         serial="" if shown.foreign else shown.serial,
@@ -136,8 +146,8 @@ def served_as(shown: ProbeResult, why: str, at: float) -> told.Served:
 
 
 def printable(text: str) -> str:
-    """Return a text as a report may have it."""
-    return "".join(c if c.isprintable() else "?" for c in text)[: told.LONGEST_WHY]
+    """Replace unprintable characters, and truncate the text to the length that a report allows."""
+    return "".join(character if character.isprintable() else "?" for character in text)[: host_report.LONGEST_WHY]
 
 
 def _time(seconds: float) -> str:

@@ -1,7 +1,7 @@
-"""Prints the certificate (DER) that a server shows on the connection in standard input, or nothing if it has none.
+"""Prints the certificate (DER) that a server presents on the socket in standard input, or nothing if it has none.
 
-With TLS 1.3, the client's signature algorithms decide which of its certificates a server shows. The ssl module can't
-choose them, but OpenSSL reads them from OPENSSL_CONF when a process starts. So this is a program; probe.py runs it.
+With TLS 1.3, the client's signature algorithms decide which certificate a server presents. The ssl module can't set
+them, but OpenSSL reads them from OPENSSL_CONF when a process starts. So probe.py runs this file as a separate program.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ import socket
 import ssl
 import sys
 
-_PATIENCE = 30  # seconds; whoever runs this has less
+_PATIENCE = 30  # the caller's timeout is shorter
 
 
 def main(server_name: str) -> None:
-    """Make the handshake."""
+    """Perform the TLS handshake, and write the server's certificate to standard output."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     connection = socket.socket(fileno=sys.stdin.fileno())
     connection.settimeout(_PATIENCE)
     try:

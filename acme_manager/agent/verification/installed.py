@@ -1,4 +1,4 @@
-"""The certificates on this host, indexed by name, and which of them a served certificate is judged against."""
+"""Indexes this host's certificates by name, and matches a served certificate to an installed one."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ _FEW_CERTIFICATES = 10
 
 
 class Match(msgspec.Struct, frozen=True, kw_only=True):
-    """A served certificate (`leaf`), judged for one name of the installed certificate `identity`."""
+    """The status of a served certificate (`leaf`) for one name of the installed certificate `identity`."""
 
     identity: str
     name: str
     leaf: Leaf
     status: NameStatus
-    current: bool = False  # it is the installed certificate, even if that has expired
+    current: bool = False  # `leaf` is the installed certificate, even if that has expired
 
 
 class Installed:
-    """The installed certificates by identity (`leaves`), and unmanaged certificates by their files (`others`)."""
+    """The installed certificates by identity (`leaves`), and unmanaged certificates by file path (`unmanaged`)."""
 
     def __init__(self, leaves: Mapping[str, Leaf], others: Mapping[str, Leaf], now: datetime | None = None) -> None:
         self.leaves = leaves
-        self.few = len(leaves) <= _FEW_CERTIFICATES  # so few that every service can be asked for all of them
+        self.few = len(leaves) <= _FEW_CERTIFICATES  # every service can be probed for all of them
         self._now = now or SystemClock().now()
         self._by_fingerprint = {leaf.fingerprint: identity for identity, leaf in reversed([*leaves.items()])}
         self.others = {file: leaf for file, leaf in others.items() if not self.has(leaf)}  # some were imported
@@ -64,20 +64,20 @@ class Installed:
 
     def file_of(self, served: Leaf) -> str:
         """Return the file of an unmanaged certificate, which may have been renewed since; empty if there is none."""
-        alike = {file: leaf for file, leaf in self.others.items() if leaf.names == served.names}
-        for file, leaf in alike.items():
+        same_names = {file: leaf for file, leaf in self.others.items() if leaf.names == served.names}
+        for file, leaf in same_names.items():
             if leaf.fingerprint == served.fingerprint:
                 return file
-        for file, leaf in alike.items():
+        for file, leaf in same_names.items():
             if leaf.key_type == served.key_type and leaf.begins > served.begins:
                 return file
         return ""
 
     def match(self, served: Leaf, requested: str, answered: Collection[str] = ()) -> Match | None:
-        """Judge a certificate that a service sent for a requested name. Return None if it concerns no managed name.
+        """Evaluate the certificate that a service sent for a name. Return None if it concerns no managed name.
 
         A certificate that doesn't cover the requested name is the service's default certificate. The default counts for
-        all its names, except for names that the service has `answered` separately.
+        all its names, except for `probed_names`, for which the service has sent a certificate separately.
         """
         is_default = not covers(served.names, requested)
         identity = self._by_fingerprint.get(served.fingerprint)

@@ -1,8 +1,8 @@
-"""What the kernel tells root about services on this host and in its containers: who listens, and who reads our files.
+"""Finds the services on this host and in its containers that listen on TCP ports or read certificate files.
 
-/proc has what listens for connections, and to which service it belongs. fanotify(7) tells who opens the files of
-certificates: a service that has read a new one may serve it from then on. That is no proof, since copies and tests of a
-configuration open files as well, but a reason to look.
+This needs root. /proc lists the listening sockets and the services that own them. fanotify(7) reports which process
+opens a certificate file: a service that has read a new certificate may serve it from then on. That is no proof, since
+copy commands and configuration tests open files as well, but it is a reason to probe.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _log = structlog.get_logger(__name__)
 
 _PROC = Path("/proc")
 _LISTENS = "0A"
-_ANY = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 services count and ban who comes from elsewhere
+_ANY = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 services may ban other sources
 _IPV6_LOOPBACK = "1".zfill(32)  # as /proc/net/if_inet6 writes ::1
 # A container's cgroup is named after its runtime, or is directly below its pod (the kubelet's cgroupfs driver).
 _CONTAINER = re.compile(
@@ -44,7 +44,7 @@ _SYSTEMD = 1
 
 
 class Service(msgspec.Struct, frozen=True):
-    """What its processes have in common: a unit of systemd, a container, or else a session."""
+    """Identifies a service on this host by its systemd unit, its container, or else its process session."""
 
     unit: str = ""
     container: str = ""  # the first digits of its ID
@@ -52,35 +52,37 @@ class Service(msgspec.Struct, frozen=True):
 
 
 class Listener(msgspec.Struct, frozen=True):
-    """A place that takes connections."""
+    """A listening TCP socket, with the service and the processes that own it."""
 
     service: Service
     program: str
     address: str
     port: int
-    processes: frozenset[tuple[int, int]]  # that have the socket, with the times of their starts
-    network: Path | None = None  # the namespace of a container; None: the host's own
+    processes: frozenset[tuple[int, int]]  # PID and start time of each process that holds the socket
+    network: Path | None = None  # a container's network namespace; None: the host's
 
     def __str__(self) -> str:
-        unit, container = self.service.unit, self.service.container
-        return f"{self.program} in container {container}" if container else unit.partition("@")[0] or self.program
+        if self.service.container:
+            return f"{self.program} in container {self.service.container}"
+        return self.service.unit.partition("@")[0] or self.program
 
     def place(self, protocol: str = "") -> ServiceCheck:
-        """Return where to look at it, and how TLS begins there."""
+        """Return the probe target for this listener. `protocol` is the STARTTLS protocol; empty for direct TLS."""
         return ServiceCheck(host=self.address, port=self.port, protocol=protocol, network=self.network)
 
 
 def listeners() -> list[Listener]:
-    """Return the TCP listeners whose service can be seen, each service's port once. It blocks."""
-    found: dict[tuple[Service, int], Listener] = {}
-    own = (_PROC / "self/ns/net").readlink()
-    for namespace, process in _namespaces(own).items():
+    """Return the TCP listeners whose service can be identified, one per service and port. This function blocks."""
+    listeners_by_port: dict[tuple[Service, int], Listener] = {}
+    own_namespace = (_PROC / "self/ns/net").readlink()
+    for namespace, process in _namespaces(own_namespace).items():
         sockets = dict(_sockets(process))
         for inode, holders in _holders(sockets).items():
             # A connection to a socket that only systemd has would start the service.
-            first = min(holders - {_SYSTEMD}, default=_SYSTEMD)
-            service, program = service_of(first), _program(first)
-            if first == _SYSTEMD or service is None or program in _PASSES_ON:
+            main_pid = min(holders - {_SYSTEMD}, default=_SYSTEMD)
+            service = service_of(main_pid)
+            program = _program(main_pid)
+            if main_pid == _SYSTEMD or service is None or program in _PASSES_ON:
                 continue
             address, port = sockets[inode]
             listener = Listener(
@@ -89,12 +91,12 @@ def listeners() -> list[Listener]:
                 address=_address_to_probe(address, process),
                 port=port,
                 processes=frozenset((pid, _began(pid)) for pid in holders),
-                network=None if namespace == own else process / "ns/net",
+                network=None if namespace == own_namespace else process / "ns/net",
             )
-            before = found.setdefault((service, port), listener)
-            if address in _ANY and before.address not in _ANY.values():
-                found[service, port] = listener
-    return list(found.values())
+            existing = listeners_by_port.setdefault((service, port), listener)
+            if address in _ANY and existing.address not in _ANY.values():
+                listeners_by_port[service, port] = listener
+    return list(listeners_by_port.values())
 
 
 def _address_to_probe(address: str, process: Path) -> str:
@@ -119,23 +121,24 @@ def _processes() -> Iterator[int]:
 
 
 def _namespaces(own: Path) -> Mapping[Path, Path]:
-    """Return a process for our network, and for each that a container has of its own.
+    """Return the /proc folder of one process in the agent's network namespace and in each container's.
 
     An agent that was confined to a network namespace stays in that namespace.
     """
     if _is_confined(own):
         return {own: _PROC / "self"}
-    found: dict[Path, Path | None] = {own: _PROC / "self"}
+    processes: dict[Path, Path | None] = {own: _PROC / "self"}
     for pid in _processes():
         with suppress(OSError):
-            if (network := (_PROC / str(pid) / "ns/net").readlink()) not in found:
+            network = (_PROC / str(pid) / "ns/net").readlink()
+            if network not in processes:
                 service = service_of(pid)
-                found[network] = _PROC / str(pid) if service is not None and service.container else None
-    return {network: process for network, process in found.items() if process is not None}
+                processes[network] = _PROC / str(pid) if service is not None and service.container else None
+    return {network: process for network, process in processes.items() if process is not None}
 
 
 def _sockets(process: Path) -> Iterator[tuple[str, tuple[str, int]]]:
-    """Yield the sockets that listen: inode, address and port."""
+    """Yield the inode, address and port of each listening socket in the process's network namespace."""
     for name in ("tcp", "tcp6"):
         with suppress(OSError):
             for line in (process / "net" / name).read_text().splitlines()[1:]:
@@ -146,32 +149,32 @@ def _sockets(process: Path) -> Iterator[tuple[str, tuple[str, int]]]:
 
 
 def _readable(address: str) -> str:
-    """Return an address that the kernel has written as numbers of 32 bits in the host's order."""
-    words = (int(address[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(address), 8))
+    """Decode an IP address that the kernel wrote as hexadecimal 32-bit words in host byte order."""
+    words = (int(address[offset : offset + 8], 16).to_bytes(4, sys.byteorder) for offset in range(0, len(address), 8))
     octets = b"".join(words)
     return socket.inet_ntop(socket.AF_INET if len(octets) == 4 else socket.AF_INET6, octets)
 
 
 def _holders(inodes: Collection[str]) -> Mapping[str, set[int]]:
     """Return the processes that have each socket open."""
-    found: dict[str, set[int]] = defaultdict(set)
+    pids_by_inode: dict[str, set[int]] = defaultdict(set)
     for pid in _processes():
         with suppress(OSError), os.scandir(_PROC / str(pid) / "fd") as descriptors:
-            for one in descriptors:
+            for descriptor in descriptors:
                 with suppress(OSError):
-                    target = os.readlink(one.path)  # noqa: PTH115 much faster
+                    target = os.readlink(descriptor.path)  # noqa: PTH115 much faster
                     if target.startswith("socket:[") and target[8:-1] in inodes:
-                        found[target[8:-1]].add(pid)
-    return found
+                        pids_by_inode[target[8:-1]].add(pid)
+    return pids_by_inode
 
 
 def service_of(pid: int) -> Service | None:
-    """Return the service of a process; None if it has ended. It blocks."""
+    """Return the service that a process belongs to, or None if the process has exited. This function blocks."""
     try:
-        groups = (_PROC / str(pid) / "cgroup").read_text()
-        if container := _CONTAINER.search(groups):
+        cgroups = (_PROC / str(pid) / "cgroup").read_text()
+        if container := _CONTAINER.search(cgroups):
             return Service(container=container[1])
-        if unit := _UNIT.search(groups):
+        if unit := _UNIT.search(cgroups):
             return Service(unit=unit[1])
         return Service(session=int(_status(pid)[3]))
     except OSError:
@@ -185,7 +188,7 @@ def _program(pid: int) -> str:
 
 
 def _began(pid: int) -> int:
-    """Return when a process has started, in the kernel's ticks; 0 if it has ended."""
+    """Return a process's start time in kernel ticks, or 0 if it has exited."""
     with suppress(OSError):
         return int(_status(pid)[19])
     return 0
@@ -196,15 +199,22 @@ def _status(pid: int) -> list[str]:
     return (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
 
 
-_CLOSE_ON_EXEC, _NON_BLOCKING = 0x1, 0x2  # for fanotify_init(2)
-_ADD, _OPEN = 0x1, 0x20  # for fanotify_mark(2)
+# for fanotify_init(2)
+_CLOSE_ON_EXEC = 0x1
+_NON_BLOCKING = 0x2
+# for fanotify_mark(2)
+_ADD = 0x1
+_OPEN = 0x20
 _THIS_FOLDER = -100
-_PAUSE = 1.0  # seconds: some services open a certificate for each connection
-_EVENT = struct.Struct("IBBHQii")  # length, version, reserved, length of the metadata, mask, file descriptor, process
+_PAUSE = 1.0  # some services open a certificate for each connection
+_EVENT = struct.Struct("IBBHQii")  # length, version, reserved, metadata length, mask, descriptor, PID
 
 
 class Readers:
-    """Tells who opens files of certificates. `heard` gets the service, empty if unknown, and the certificate."""
+    """Reports which services open certificate files, using fanotify.
+
+    `on_open` is called with the service, which is empty if unknown, and the certificate's identity.
+    """
 
     def __init__(self, heard: Callable[[Service, str], None]) -> None:
         self._heard = heard
@@ -214,7 +224,7 @@ class Readers:
         self._events = -1
 
     async def run(self) -> None:
-        """Listen until cancelled. Returns at once where the kernel doesn't tell, which is logged."""
+        """Monitor file access until cancelled. If fanotify is unavailable, log that and return immediately."""
         if os.geteuid():
             _log.info(
                 "the agent is not running as root and may not find all services that use its certificates. To verify "
@@ -223,8 +233,8 @@ class Readers:
             return
         self._events = self._libc.fanotify_init(_CLOSE_ON_EXEC | _NON_BLOCKING, os.O_RDONLY | os.O_CLOEXEC)
         if self._events < 0:
-            why = os.strerror(ctypes.get_errno())
-            _log.info("fanotify is unavailable, so the agent notices service reloads only at its next run", err=why)
+            reason = os.strerror(ctypes.get_errno())
+            _log.info("fanotify is unavailable, so the agent notices service reloads only at its next run", err=reason)
             return
         try:
             while True:
@@ -237,7 +247,7 @@ class Readers:
             self._events = -1
 
     def watch(self, identity: str, files: Iterable[Path]) -> None:
-        """Listen to the files of a certificate, too. It blocks."""
+        """Add a certificate's files to the monitored files. This method blocks."""
         if self._events < 0:
             return
         for file in files:
@@ -252,15 +262,15 @@ class Readers:
         except BlockingIOError:
             return
         while octets:
-            length, *_, file, process = _EVENT.unpack_from(octets)
+            length, *_, descriptor, pid = _EVENT.unpack_from(octets)
             octets = octets[length:]
-            if file < 0:
-                continue  # there were too many to remember
+            if descriptor < 0:
+                continue  # the kernel's event queue overflowed
             try:
-                status = os.fstat(file)
+                status = os.fstat(descriptor)
             finally:
-                os.close(file)
+                os.close(descriptor)
             identity = self._identities.get((status.st_dev, status.st_ino))
-            if process != os.getpid() and identity is not None:
-                # Some read their settings in a process that ends at once.
-                yield service_of(process) or Service(), identity
+            if pid != os.getpid() and identity is not None:
+                # Some services read their configuration in a process that exits immediately.
+                yield service_of(pid) or Service(), identity

@@ -1,6 +1,7 @@
-"""A TLS handshake that checks whether a certificate is really served, also if the server refuses the client after that.
+"""Checks with a TLS handshake which certificate a server serves, even if the server then rejects the client.
 
-A server may have a certificate for each type of key, and chooses by what the client prefers. So one can ask for a type.
+A server may have a certificate for each key type, and chooses by the client's preferences. A probe can therefore
+request a key type.
 """
 
 from __future__ import annotations
@@ -51,10 +52,11 @@ from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import together
 from acme_manager.util.files import MemoryFiles
 
-_RSA, _ECDSA = "RSA", "ECDSA"
+_RSA = "RSA"
+_ECDSA = "ECDSA"
 _KINDS = {Key.RSAES_PKCS1_v1_5: _RSA, Key.RSASSA_PSS: _RSA, Key.EC_PUBLIC_KEY: _ECDSA}
 _ALGORITHMS = {
-    _RSA: ":".join(f"{one}+SHA{size}" for size in (256, 384, 512) for one in ("RSA-PSS", "RSA")),
+    _RSA: ":".join(f"{scheme}+SHA{size}" for size in (256, 384, 512) for scheme in ("RSA-PSS", "RSA")),
     _ECDSA: "ECDSA+SHA256:ECDSA+SHA384:ECDSA+SHA512",
 }
 _CONFIGURATION = """
@@ -76,7 +78,7 @@ class Leaf(CertificateFacts, frozen=True):
     """A certificate that is installed or served. `key_type` is RSA or ECDSA, or empty for other keys."""
 
     pem: str = ""
-    alone: bool = False  # without a certificate of the CA that has signed it; of what is installed: it needs none
+    alone: bool = False  # served without its issuer's certificate; if installed: needs none
     client_only: bool = False  # its extended key usage excludes servers
 
     @classmethod
@@ -97,12 +99,14 @@ class Leaf(CertificateFacts, frozen=True):
 
     @classmethod
     def installed(cls, pem: str) -> Leaf:
-        """Return that of a certificate with its chain. Raises ValueError."""
-        leaf, *others = x509.load_pem_x509_certificates(pem.encode())
-        return replace(cls.of(leaf), alone=all(one.issuer == one.subject for one in others))
+        """Return the leaf for an installed certificate with its chain (PEM). Raises ValueError."""
+        leaf, *chain = x509.load_pem_x509_certificates(pem.encode())
+        return replace(
+            cls.of(leaf), alone=all(ca_certificate.issuer == ca_certificate.subject for ca_certificate in chain)
+        )
 
     def lacks(self, shown: Leaf, place: object) -> str:
-        """Return what is wrong if a place shows this installed certificate like that."""
+        """Return a warning if `server` serves this installed certificate without its intermediate; otherwise ""."""
         return f"{place} {_ALONE}" if shown.alone and not self.alone else ""
 
 
@@ -129,103 +133,105 @@ def _is_client_only(certificate: x509.Certificate) -> bool:
 
 
 async def shown(connection: trio.SocketStream, server_name: str | None, protocol: str, key_type: str = "") -> Leaf:
-    """Return the leaf that a server shows; with `key_type`, the one for such keys that it has up to TLS 1.2.
+    """Return the leaf that a server presents. With `key_type`, request that key type, using at most TLS 1.2.
 
-    Raises what Trio raises if the server shows none.
+    Raises Trio's errors if the server presents no certificate.
     """
     tls = trio.SSLStream(connection, _context(key_type), server_hostname=server_name, https_compatible=True)
-    # In public, that takes Python 3.13 and a handshake which succeeds.
-    has_sent = tls._ssl_object._sslobj.get_unverified_chain  # type: ignore[attr-defined]  # noqa: SLF001
+    # The public API for this needs Python 3.13 and a successful handshake.
+    get_chain = tls._ssl_object._sslobj.get_unverified_chain  # type: ignore[attr-defined]  # noqa: SLF001
     try:
         await tls.do_handshake()
     except trio.BrokenResourceError:
-        if not has_sent():
+        if not get_chain():
             raise
     else:
         await take_leave(tls, protocol)
-    der, *others = (one.public_bytes(ENCODING_DER) for one in has_sent())
+    der, *chain = (certificate.public_bytes(ENCODING_DER) for certificate in get_chain())
     leaf = x509.load_der_x509_certificate(der)
-    return replace(Leaf.of(leaf), alone=not any(leaf.issuer.public_bytes() in one for one in others))
+    return replace(Leaf.of(leaf), alone=not any(leaf.issuer.public_bytes() in chain_der for chain_der in chain))
 
 
 async def shown_by_any_version(connection: trio.SocketStream, server_name: str | None, key_type: str) -> Leaf | None:
-    """Return the leaf for keys of a type that a server shows, also with TLS 1.3; None if it has none.
+    """Return the server's leaf for a key type, also with TLS 1.3, or None if it has no such certificate.
 
-    Raises OSError if that can't be found out, as where OpenSSL takes no configuration.
+    Raises OSError if the key type can't be requested, for example because OpenSSL ignores its configuration file.
     """
     program = Path(__file__).with_name("handshake_program.py")
     with MemoryFiles() as files:
-        settings = files.add(_CONFIGURATION.format(_ALGORITHMS[key_type]).encode())
-        done = await trio.run_process(
+        openssl_config = files.add(_CONFIGURATION.format(_ALGORITHMS[key_type]).encode())
+        completed = await trio.run_process(
             [sys.executable, "-IS", str(program), server_name or ""],
             stdin=connection.socket.fileno(),
             capture_stdout=True,
             stderr=subprocess.DEVNULL,
-            env={"OPENSSL_CONF": settings},
+            env={"OPENSSL_CONF": openssl_config},
             pass_fds=files.descriptors,
             check=False,
         )
-    found = Leaf.of(x509.load_der_x509_certificate(done.stdout)) if done.stdout else None
-    if done.returncode or (found is not None and found.key_type != key_type):
+    leaf = Leaf.of(x509.load_der_x509_certificate(completed.stdout)) if completed.stdout else None
+    if completed.returncode or (leaf is not None and leaf.key_type != key_type):
         raise OSError(f"{program.name} could not request the {key_type} certificate")
-    return found
+    return leaf
 
 
 def _context(key_type: str) -> ssl.SSLContext:
-    """Return a context that accepts whatever a server has, however old: it only has to show its certificate."""
+    """Return a context that accepts any protocol version and cipher: the server only has to send its certificate."""
     context = any_server()
     context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
     if key_type:
         context.maximum_version = ssl.TLSVersion.TLSv1_2  # up to which the cipher suites determine the type
-    context.set_ciphers(f"{f'a{key_type}' if key_type else 'DEFAULT'}:@SECLEVEL=0")
+    ciphers = f"a{key_type}" if key_type else "DEFAULT"
+    context.set_ciphers(f"{ciphers}:@SECLEVEL=0")
     return context
 
 
 T = TypeVar("T")
 
-RELOAD = 10.0  # seconds for a service to show a new certificate after its reload, or for a device that has just got it
-_ATTEMPT = 5.0  # seconds to connect, and for the handshake
-_GREETING = 60.0  # seconds for what comes before: servers may look up who asks, or keep strangers waiting on purpose
-_WITHIN_TLS = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}  # ports on which connections begin with TLS
-_NETWORK = 0x40000000  # CLONE_NEWNET, for setns(2)
-_PLAIN = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's words for an answer without TLS
+RELOAD = 10.0  # for a reloaded service, or a device after a deployment, to serve a new certificate
+_ATTEMPT = 5.0  # to connect, and again for the handshake
+_GREETING = 60.0  # before STARTTLS: servers may look up the client, or delay it on purpose
+_WITHIN_TLS = {465: "smtp", 990: "ftp", 993: "imap", 995: "pop3"}
+_NETWORK = 0x40000000  # for setns(2)
+_PLAIN = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL"}  # OpenSSL's codes for plain text
 _NO_TLS = "no TLS"
-_LAST = 10  # when this part of a certificate's life is left, it should have been replaced long ago
+_LAST = 10  # with a tenth of its lifetime left, a certificate is long overdue for renewal
 _MAX_NAMES_PER_CHECK = 25
 _WILDCARD_LABELS = ("www", "acme-manager-check")  # a site that often exists, and a name that has no site of its own
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
-PAUSE = 1.0  # seconds after the first attempt, then twice as long each time: servers ban who fails too often
+PAUSE = 1.0  # doubles each time, because servers ban clients that fail too often
 
 
 class ServiceCheck(msgspec.Struct, frozen=True, kw_only=True):
-    """`check: host:port[/protocol]`; without a protocol, the connection starts with TLS."""
+    """A server to probe, as in `check: host:port[/protocol]`. Without a protocol, the connection starts with TLS."""
 
     host: str
     port: int
     protocol: str = ""
-    network: Path | None = None  # the namespace of a container on this host
-    address: str = ""  # one of the host's; empty: any
+    network: Path | None = None  # of a container on this host
+    address: str = ""  # one of the host's IP addresses; empty: any
 
     @property
     def spoken(self) -> str:
-        """The protocol after the handshake, as far as that has a farewell."""
+        """The protocol that follows the handshake, if known. It determines how the probe ends the session."""
         return self.protocol or _WITHIN_TLS.get(self.port, "")
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
-        where = f" at {self.address}" if self.address not in {"", self.host} else ""
-        return f"{host}:{self.port}{self.protocol and '/'}{self.protocol}{where}"
+        address_suffix = f" at {self.address}" if self.address not in {"", self.host} else ""
+        return f"{host}:{self.port}{self.protocol and '/'}{self.protocol}{address_suffix}"
 
 
 def parse_check(text: str) -> ServiceCheck:
     """Parse the value of `check`. Raises InvalidRequest."""
-    place, _, protocol = text.partition("/")
+    host_and_port, _, protocol = text.partition("/")
     try:
-        parts = urlsplit(f"//{place}")
-        host, port = parts.hostname, parts.port
+        parts = urlsplit(f"//{host_and_port}")
+        host = parts.hostname
+        port = parts.port
     except ValueError:
         host = port = None
-    if not host or not port or "@" in place:
+    if not host or not port or "@" in host_and_port:
         raise InvalidRequest(
             f"'{text}' is not in the form host:port[/protocol], as in 'localhost:443' or '[::1]:25/smtp'", "check"
         )
@@ -239,14 +245,15 @@ def parse_check(text: str) -> ServiceCheck:
 
 
 class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What a server presented; `why` says what is wrong if it is not `ok`, or what some clients refuse if it is.
+    """The result of probing a server for an expected certificate.
 
-    If that can't be seen from here, it is neither `ok` nor `wrong`.
+    If the result is not `ok`, `message` describes the fault. If it is `ok`, `message` may warn that some clients reject
+    the connection. A server that can't be verified from this host is neither `ok` nor `is_failure`.
     """
 
-    ok: bool  # it is the expected certificate
+    ok: bool  # the expected certificate is served
     unseen: bool = False
-    foreign: bool = False  # it is someone else's, and no earlier version of the expected certificate
+    foreign: bool = False  # the served certificate is unrelated, not an earlier version of the expected one
     status: NameStatus | None = None  # None: no certificate was seen
     why: str = ""
     serial: str = ""  # lower-case hex without separators
@@ -255,12 +262,12 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def wrong(self) -> bool:
-        """Whether the server does not present what it should."""
+        """True if the server was verified and does not serve the expected certificate."""
         return not (self.ok or self.unseen)
 
 
 class _Expectation(msgspec.Struct, frozen=True, kw_only=True):
-    """What a check expects a server to serve."""
+    """The certificate that a probe expects, and the names to request."""
 
     leaf: Leaf
     names: Sequence[str]  # to request, in this order
@@ -272,7 +279,7 @@ class _Expectation(msgspec.Struct, frozen=True, kw_only=True):
 def hostnames(names: Iterable[str], taken: Collection[str] = ()) -> list[str]:
     """Return the host names that clients request for the names of a certificate, without addresses and URIs.
 
-    A wildcard stands for sample names below it, except for names that are `taken` by other certificates.
+    A wildcard stands for sample names below it, except for `taken_names`, which belong to other certificates.
     """
     dns_names = sorted(name for name in names if _DNS_NAME.fullmatch(name) and not _is_address(name))
     exact = [name for name in dns_names if not name.startswith("*")]
@@ -290,36 +297,36 @@ async def probe(
     neighbors: Collection[Leaf] = (),
     now: datetime | None = None,
 ) -> ProbeResult:
-    """Verify that a server serves the certificate `expected` (PEM), whose main name is `name`.
+    """Verify that a server serves the certificate `expected_pem`, whose main name is `name`.
 
     The host in `check` must get the certificate if the certificate covers that host; otherwise the main name must. No
-    other name of the certificate may get an outdated or expired certificate. `neighbors` are the certificates that
-    are installed beside it, which may serve some of these names.
+    other name of the certificate may get an outdated or expired certificate. `neighbors` are the certificates that are
+    installed beside it, which may serve some of these names.
 
-    After a reload, servers may serve the old certificate for a moment, so the check is retried for up to `patience`
-    seconds. The chain is not validated, but a missing chain is reported.
+    After a reload, servers may serve the old certificate for a moment, so the check is retried for up to
+    `retry_timeout` seconds. The chain is not validated, but a missing chain is reported.
     """
     expectation = _expectation_for(check, Leaf.installed(expected), name, neighbors, now or SystemClock().now())
     deadline = trio.current_time() + patience
-    pause = PAUSE
+    delay = PAUSE
     while True:
         result = await _verify_all_addresses(check, expectation)
-        if not result.wrong or trio.current_time() + pause > deadline:
+        if not result.wrong or trio.current_time() + delay > deadline:
             return result
-        await trio.sleep(pause)
-        pause *= 2
+        await trio.sleep(delay)
+        delay *= 2
 
 
 def _expectation_for(
     check: ServiceCheck, leaf: Leaf, main_name: str, neighbors: Collection[Leaf], now: datetime
 ) -> _Expectation:
     neighbors = [neighbor for neighbor in neighbors if neighbor.fingerprint != leaf.fingerprint]
-    taken = {name for neighbor in neighbors for name in neighbor.names}
-    names = hostnames(leaf.names, taken)
+    taken_names = {name for neighbor in neighbors for name in neighbor.names}
+    names = hostnames(leaf.names, taken_names)
     host = as_stored(check.host)
     main_name = as_stored(main_name).lower()
     required_name = ""
-    if covers(leaf.names, host) and hostnames([host]) and (host in leaf.names or host not in taken):
+    if covers(leaf.names, host) and hostnames([host]) and (host in leaf.names or host not in taken_names):
         required_name = host
     elif not names or (main_name in leaf.names and not main_name.startswith("*")):
         required_name = main_name
@@ -332,7 +339,7 @@ def _expectation_for(
 async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
     """Return the certificate that a client gets for a name; with `key_type`, a client that accepts only such keys.
 
-    Raises Unseen, and NoTls with the reason if the client gets no certificate.
+    Raises ProbeInconclusive, or TlsUnavailable with the reason if the client gets no certificate.
     """
     try:
         if key_type:
@@ -341,16 +348,16 @@ async def look(check: ServiceCheck, name: str, key_type: str = "") -> Leaf:
     except trio.TooSlowError:
         raise NoTls(f"no answer within {_ATTEMPT:.0f} s") from None
     except trio.BrokenResourceError as error:
-        why = _reason(error)
-        if why == _NO_TLS:
-            raise NoTls(why) from error
-        raise HandshakeRefused(why) from error
+        description = _reason(error)
+        if description == _NO_TLS:
+            raise NoTls(description) from error
+        raise HandshakeRefused(description) from error
     except (OSError, ValueError) as error:
         raise NoTls(_reason(error)) from error
 
 
 async def _look_for_key_type(check: ServiceCheck, name: str, key_type: str) -> Leaf:
-    if check.protocol == "mysql":  # it has one certificate, and blocks hosts whose handshakes fail
+    if check.protocol == "mysql":  # MySQL has one certificate, and blocks hosts whose handshakes fail
         raise HandshakeRefused(
             f"MySQL can serve only one certificate, so the agent can't verify an additional {key_type} certificate "
             "on it. Remove the MySQL 'check' from the certificate that MySQL does not use"
@@ -377,21 +384,25 @@ async def _verify_all_addresses(check: ServiceCheck, expectation: _Expectation) 
 
     Other addresses may serve another certificate, which only must be valid for the name and not expire soon.
     """
-    places = [check]
+    targets = [check]
     if check.network is None:
         with suppress(OSError, ValueError), trio.move_on_after(_ATTEMPT):
-            found = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
-            places = [replace(check, address=str(address[0])) for *_, address in found]
-    if len(places) == 1:
-        return await _verify_names(places[0], expectation)
+            address_infos = await trio.socket.getaddrinfo(check.host, check.port, type=socket.SOCK_STREAM)
+            targets = [replace(check, address=str(address[0])) for *_, address in address_infos]
+    if len(targets) == 1:
+        return await _verify_names(targets[0], expectation)
     result = await _verify_names(check, expectation)
     if not result.ok:
         return result
     leaf = expectation.leaf
-    soon = expectation.now + (leaf.ends - leaf.begins) / _LAST
-    for other in await together(partial(_verify_names, expectation=expectation), places):
-        if other.wrong and other.not_after and (other.foreign or other.not_after < soon):
-            return other
+    overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _LAST
+    for address_result in await together(partial(_verify_names, expectation=expectation), targets):
+        if (
+            address_result.wrong
+            and address_result.not_after
+            and (address_result.foreign or address_result.not_after < overdue_threshold)
+        ):
+            return address_result
     return result
 
 
@@ -448,20 +459,20 @@ def _result_for(check: ServiceCheck, name: str, served: Leaf, expectation: _Expe
     expected = expectation.leaf
     status = judge_name(name, served, expected, expectation.now)
     if served.fingerprint == expected.fingerprint:
-        why = expected.lacks(served, check)
-        return ProbeResult(ok=True, status=status, why=why, serial=served.serial, not_after=served.ends)
+        message = expected.lacks(served, check)
+        return ProbeResult(ok=True, status=status, why=message, serial=served.serial, not_after=served.ends)
     foreign = not covers(served.names, name)
-    whose = f" (issued for {listed(sorted(served.names))})" if foreign else ""
+    issued_for = f" (issued for {listed(sorted(served.names))})" if foreign else ""
     validity = "expired on" if status is NameStatus.EXPIRED else "valid until"
-    why = (
-        f"{check} serves a different certificate for {name}{whose}: serial {served.serial}, {validity} "
+    message = (
+        f"{check} serves a different certificate for {name}{issued_for}: serial {served.serial}, {validity} "
         f"{served.ends:%Y-%m-%d %H:%M} UTC, instead of serial {expected.serial}"
     )
     return ProbeResult(
         ok=False,
         foreign=foreign,
         status=status,
-        why=why,
+        why=message,
         serial=served.serial,
         fingerprint=fingerprint(served.pem),
         not_after=served.ends,
@@ -469,7 +480,10 @@ def _result_for(check: ServiceCheck, name: str, served: Leaf, expectation: _Expe
 
 
 async def _ask(check: ServiceCheck, name: str, ask: Callable[[trio.SocketStream, str | None], Awaitable[T]]) -> T:
-    """Connect, and ask for the certificate. Raises Unseen, NoTls, and what Trio raises."""
+    """Connect, negotiate STARTTLS if needed, and call `handshake`.
+
+    Raises ProbeInconclusive, TlsUnavailable and Trio's errors.
+    """
     with trio.fail_after(_ATTEMPT):
         connection = await connect(check)
     async with connection:
@@ -484,7 +498,7 @@ async def _ask(check: ServiceCheck, name: str, ask: Callable[[trio.SocketStream,
 
 
 async def connect(check: ServiceCheck) -> trio.SocketStream:
-    """Connect to a place, from inside its network if that is a container's. Raises OSError."""
+    """Connect to a probe target, from inside its network namespace if it is a container. Raises OSError."""
     if check.network is None:
         return await trio.open_tcp_stream(check.address or check.host, check.port)
     connection = trio.socket.from_stdlib_socket(await trio.to_thread.run_sync(_socket_in, check.network, check.host))
@@ -497,15 +511,15 @@ async def connect(check: ServiceCheck) -> trio.SocketStream:
 
 
 def _socket_in(network: Path, host: str) -> socket.socket:
-    """Return a socket that belongs to another network. Only this thread goes there, and comes back."""
+    """Create a socket in another network namespace. Only the calling thread enters it, and leaves it again."""
     libc = ctypes.CDLL(None, use_errno=True)
-    with open("/proc/thread-self/ns/net", "rb") as own, network.open("rb") as there:  # noqa: PTH123 the same in both
-        if libc.setns(there.fileno(), _NETWORK):
+    with open("/proc/thread-self/ns/net", "rb") as original, network.open("rb") as target:  # noqa: PTH123 the same in both
+        if libc.setns(target.fileno(), _NETWORK):
             raise OSError(ctypes.get_errno(), "can't enter the container's network namespace")
         try:
             return socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         finally:
-            libc.setns(own.fileno(), _NETWORK)
+            libc.setns(original.fileno(), _NETWORK)
 
 
 def _server_name(name: str) -> str | None:
@@ -524,7 +538,7 @@ def _is_address(name: str) -> bool:
 
 
 def _reason(error: BaseException) -> str:
-    """Return the error from TLS or the system, which Trio hides."""
+    """Describe the TLS or system error that Trio's exception wraps."""
     cause = error.__cause__
     if isinstance(cause, ssl.SSLError):
         return _NO_TLS if cause.reason in _PLAIN else f"TLS handshake failed: {cause.reason or cause}"

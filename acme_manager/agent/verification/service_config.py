@@ -1,4 +1,4 @@
-"""What the settings of services on this host name: files that they need, and certificates that are not ours.
+"""Searches the service configurations in /etc for references to managed files and to unmanaged certificates.
 
 Everything here blocks: call it in a thread.
 """
@@ -22,47 +22,55 @@ _SETTINGS = Path("/etc")
 _NAMED = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
 _ENDINGS = (b".pem", b".crt", b".cer")
 _COMMENT = re.compile(rb"^[ \t]*[#;].*", re.MULTILINE)
-_HOUR = 3600.0  # seconds
-_LARGEST = 1 << 20  # bytes in the settings of a service; people write shorter ones
-_PATIENCE = 10.0  # seconds for a search
-_HUNG = list[Thread]()  # searches that a file holds up, as one on a network drive that is away does
-_UNUSED = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|orig|save|dpkg-\w+|rpm\w+))")  # folders and files
+_HOUR = 3600.0
+_LARGEST = 1 << 20  # manually written files are smaller
+_PATIENCE = 10.0
+_HUNG = list[Thread]()  # blocked on a file, for example on an unreachable network drive
+_UNUSED = re.compile(r"mtab|set-ups|[.#].*|.*(-available|~|\.(bak|old|orig|save|dpkg-\w+|rpm\w+))")
 
 
 def place_of(files: Iterable[Path]) -> str:
-    """Return the first settings that have one of these files, outside of comments; empty if none do.
+    """Return the first configuration file that refers to one of `files` outside comments; "" if none does.
 
-    If settings can't be read in time, they may.
+    If the search times out, a reference is assumed, and the result describes the timeout.
     """
-    there = [re.escape(os.fsencode(one)) for one in files if one.exists()]
-    if not there:
+    escaped_paths = [re.escape(os.fsencode(file)) for file in files if file.exists()]
+    if not escaped_paths:
         return ""
-    pattern = re.compile(rb"^[ \t]*[^#; \t\n][^\n]*(?:%b)(?![\w-]|\.\w)" % b"|".join(there), re.MULTILINE)
-    found, _HUNG[:] = list[str](), filter(Thread.is_alive, _HUNG)
+    pattern = re.compile(rb"^[ \t]*[^#; \t\n][^\n]*(?:%b)(?![\w-]|\.\w)" % b"|".join(escaped_paths), re.MULTILINE)
+    results = list[str]()
+    _HUNG[:] = filter(Thread.is_alive, _HUNG)
     if not _HUNG:
         search = (str(path) for path in _settings() if pattern.search(_text_of(path)))
-        searching = Thread(target=lambda: found.append(next(search, "")), daemon=True)
-        searching.start()
-        searching.join(_PATIENCE)
-        _HUNG.extend([searching] if searching.is_alive() else [])
-    return found[0] if found else f"a file in {_SETTINGS} that could not be read in time"
+        search_thread = Thread(target=lambda: results.append(next(search, "")), daemon=True)
+        search_thread.start()
+        search_thread.join(_PATIENCE)
+        if search_thread.is_alive():
+            _HUNG.append(search_thread)
+    return results[0] if results else f"a file in {_SETTINGS} that could not be read in time"
 
 
 class OtherFiles:
-    """The certificates in files that the settings of services name, and that are not ours: read once an hour."""
+    """Finds the unmanaged certificates that service configurations refer to. Scans at most once an hour."""
 
     def __init__(self) -> None:
-        self._found, self._again = dict[str, Leaf](), -math.inf
+        self._found = dict[str, Leaf]()
+        self._again = -math.inf
 
     def read(self, ours: Path | None) -> Mapping[str, Leaf]:
-        """Return them by path, without those in a folder of `ours`."""
+        """Return the unmanaged certificates by path, without those below `managed_folder`."""
         if time.monotonic() >= self._again:
-            texts = [text for path in _settings() if any(map((text := _text_of(path)).__contains__, _ENDINGS))]
-            named = {Path(os.fsdecode(one)) for text in texts for one in _NAMED.findall(_COMMENT.sub(b"", text))}
-            self._found, self._again = {}, time.monotonic() + _HOUR
-            for path in sorted(one for one in named if ours not in one.parents):
+            referenced_paths = set[Path]()
+            for config_file in _settings():
+                text = _text_of(config_file)
+                if any(extension in text for extension in _ENDINGS):
+                    matches = _NAMED.findall(_COMMENT.sub(b"", text))
+                    referenced_paths.update(Path(os.fsdecode(match)) for match in matches)
+            self._found = {}
+            self._again = time.monotonic() + _HOUR
+            for path in sorted(file for file in referenced_paths if ours not in file.parents):
                 with suppress(OSError, ValueError):
-                    leaf = next((Leaf.of(one.certificate) for one in leaves_in(path.read_bytes())), None)
+                    leaf = next((Leaf.of(parsed.certificate) for parsed in leaves_in(path.read_bytes())), None)
                     if leaf and leaf not in self._found.values() and len(self._found) < MOST_FOREIGN:
                         self._found[str(path)] = leaf
         return self._found

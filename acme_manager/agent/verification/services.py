@@ -1,6 +1,6 @@
-"""Finds out, without configuration, which certificate each service of this host serves for each managed name.
+"""Determines, without configuration, which certificate each service of this host serves for each managed name.
 
-`listeners.py` knows where and when a probe is worthwhile. Only a TLS handshake proves what a service serves.
+`listeners.py` shows where and when a probe is worthwhile. Only a TLS handshake proves which certificate is served.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ _STARTTLS = {
     5432: "postgres",
 }
 _TLS = frozenset({465, 636, 853, 990, 993, 995, 5061, 5223, 5671, 6380, 6514, 6697, 8883})
-_WEB = 443  # and with a digit or two before it: where a service has many certificates, each for other names
-# Their services print what they get, or take a handshake for an attack.
+_WEB = 443  # also 8443 and the like: such a service may have many certificates, for different names
+# Services on these ports print the data that they receive, or treat a handshake as an attack.
 _NEVER = frozenset(
     {22, 23, 53, 80, 111, 139, 445, 515, 631, 873, 1883, 2049, 6000, 6379, 8080, *range(9100, 9108), 11211}
 )
 _GREETINGS = {b"220": "smtp", b"* OK": "imap", b"+OK": "pop3"}
-_LISTEN = 1.0  # seconds that a service gets to greet us: who greets doesn't begin with TLS
+_LISTEN = 1.0  # a service that sends a greeting doesn't begin with TLS
 _NO_NAME = ""  # a handshake without a server name
 _PROBE_TIMEOUT_SECONDS = 10.0
 _SLOW_PROBE_SECONDS = 3.0  # after such a probe, the other names of that port wait for the next run
@@ -67,7 +67,7 @@ class Sight(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     leaf: Leaf
     status: NameStatus
-    current: bool = False  # it is the installed certificate, even if that has expired
+    current: bool = False  # `leaf` is the installed certificate, even if that has expired
     conclusive: bool = True  # False: the service may use it on purpose, if another service has the installed one
 
     @property
@@ -77,38 +77,38 @@ class Sight(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """What a port answered for one name."""
+    """The certificates that a port sent for one requested name."""
 
     listener: Listener
     leaves: tuple[Leaf, ...] = ()  # the default certificate, then those of other key types
     handshake_refused: bool = False  # another name may still be accepted
-    at: float = 0.0
+    at: float = 0.0  # when the probe started, by Trio's clock
     service_state: object = None  # changes when the service may have read its files again
     versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
-    repeats: int = 1  # probes in a row with this answer
-    lost: Leaf | None = None  # the last certificate that was valid for the name, if the name now gets another site's
+    repeats: int = 1  # consecutive probes with this response
+    lost: Leaf | None = None  # set if the name now gets another site's certificate
 
 
 @attrs.define(eq=False)
 class Sights:
-    """Probes the services of this host as seldom as possible, and remembers their answers."""
+    """Probes the services of this host as seldom as possible, and caches their responses."""
 
-    readings: dict[Service, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # how often, by identity
-    _answers: dict[Port, dict[str, _Answer]] = attrs.field(factory=lambda: defaultdict(dict))  # by requested name
+    readings: dict[Service, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # by identity
+    _answers: dict[Port, dict[str, _Answer]] = attrs.field(factory=lambda: defaultdict(dict))  # by name
     _protocols: dict[Port, tuple[object, str | None]] = attrs.field(factory=dict)
-    foreign: list[Foreign] = attrs.field(factory=list)  # certificates that are not installed by us
-    found: list[dict[str, str]] = attrs.field(factory=list)  # these and those in files, as `POST /findings` has them
-    old: frozenset[str] = frozenset()  # the certificates of which a service serves a predecessor
+    foreign: list[Foreign] = attrs.field(factory=list)  # served certificates that the agent did not install
+    found: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
+    old: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
 
     def note_reading(self, service: Service, identity: str) -> bool:
-        """Note that a service has opened a certificate; return whether that is a reason to look soon."""
+        """Record that a service has opened a certificate. Return True if the services should be probed soon."""
         self.readings[service][identity] += 1
         return identity in self.old
 
     async def look(
         self, installed: Installed, expected: Collection[str] = (), verified: Collection[str] = ()
     ) -> Mapping[str, Sequence[Sight]]:
-        """Return what services serve for the names of each installed certificate, by identity.
+        """Return the certificates that services serve for the names of each installed certificate, by identity.
 
         Certificates that are `expected` have just changed, and may appear at any moment. Certificates that are
         `verified` have passed their `check`.
@@ -120,37 +120,46 @@ class Sights:
             for service in self.readings.keys() - {listener.service for listener in listening}:
                 del self.readings[service]
         await together(partial(self._probe_port, installed, expected), listening, at_once=_MAX_CONCURRENCY)
-        sights = self._judge(installed, verified)
-        self.old = frozenset(identity for identity in sights if any(sight.needs_reload for sight in sights[identity]))
-        self._list_unmanaged(installed, sights)
-        return sights
+        observations = self._judge(installed, verified)
+        self.old = frozenset(
+            identity
+            for identity in observations
+            if any(observation.needs_reload for observation in observations[identity])
+        )
+        self._list_unmanaged(installed, observations)
+        return observations
 
     def _judge(self, installed: Installed, verified: Collection[str]) -> Mapping[str, Sequence[Sight]]:
         candidates: dict[str, list[Sight]] = defaultdict(list)
-        for answers in self._answers.values():
-            answered = {name for name, answer in answers.items() if answer.leaves}
-            for name, answer in answers.items():
-                for identity, sight in _sights_in(answer, name, installed, answered):
-                    candidates[identity].append(sight)
-        sights: dict[str, list[Sight]] = {}
-        for identity, found in candidates.items():
-            deployed = identity in verified or any(sight.current for sight in found)
-            relevant = [sight for sight in found if sight.conclusive or not deployed]
+        for responses in self._answers.values():
+            probed_names = {name for name, response in responses.items() if response.leaves}
+            for name, response in responses.items():
+                for identity, observation in _sights_in(response, name, installed, probed_names):
+                    candidates[identity].append(observation)
+        observations: dict[str, list[Sight]] = {}
+        for identity, observed in candidates.items():
+            deployed = identity in verified or any(candidate.current for candidate in observed)
+            relevant = [candidate for candidate in observed if candidate.conclusive or not deployed]
             if relevant:
-                sights[identity] = relevant
-        for answers in self._answers.values():
-            for name, answer in answers.items():
-                _add_lost_name(sights, answer, name, installed)
-        return sights
+                observations[identity] = relevant
+        for responses in self._answers.values():
+            for name, response in responses.items():
+                _add_lost_name(observations, response, name, installed)
+        return observations
 
     def _list_unmanaged(self, installed: Installed, sights: Mapping[str, Sequence[Sight]]) -> None:
-        """Fill `foreign` and `found` with the certificates that are neither installed nor a predecessor."""
-        predecessors = {sight.leaf.fingerprint for found in sights.values() for sight in found if sight.needs_reload}
+        """Fill `unmanaged` and `discovered` with the certificates that are neither installed nor a predecessor."""
+        predecessors = {
+            observation.leaf.fingerprint
+            for observed in sights.values()
+            for observation in observed
+            if observation.needs_reload
+        }
         served = [
-            (answer.listener, leaf)
-            for answers in self._answers.values()
-            for answer in answers.values()
-            for leaf in answer.leaves
+            (response.listener, leaf)
+            for responses in self._answers.values()
+            for response in responses.values()
+            for leaf in response.leaves
             if leaf.fingerprint not in predecessors and not installed.has(leaf)
         ]
         self.foreign = []
@@ -159,14 +168,14 @@ class Sights:
         for listener, leaf in served:
             file = installed.file_of(leaf)
             only_in_files.pop(file, None)
-            foreign = Foreign(
+            entry = Foreign(
                 names=", ".join(sorted(leaf.names))[:LONGEST_NAMES],
                 serial=leaf.serial,
                 not_after=rfc3339(leaf.ends),
                 service=f"{listener}, port {listener.port}",
             )
-            if len(self.foreign) < MOST_FOREIGN and foreign not in self.foreign:
-                self.foreign.append(foreign)
+            if len(self.foreign) < MOST_FOREIGN and entry not in self.foreign:
+                self.foreign.append(entry)
                 self.found.append(_found(leaf, file, listener))
         self.found += [_found(leaf, file) for file, leaf in only_in_files.items()][:MOST_FOREIGN]
 
@@ -175,36 +184,37 @@ class Sights:
         if protocol is None:
             return
         port = listener.service, listener.port
-        answers = self._answers[port]
-        read = self.readings[listener.service]
-        service_state = listener.processes, read.total()
-        names = _names_to_request(listener.port, protocol, installed, read)
-        for name in answers.keys() - set(names):
-            del answers[name]
+        responses = self._answers[port]
+        file_reads = self.readings[listener.service]
+        service_state = listener.processes, file_reads.total()
+        names = _names_to_request(listener.port, protocol, installed, file_reads)
+        for name in responses.keys() - set(names):
+            del responses[name]
         probes = 0
         for name in names:
-            if name != _NO_NAME and _offers_no_tls(answers.get(_NO_NAME)):
+            if name != _NO_NAME and _offers_no_tls(responses.get(_NO_NAME)):
                 return
-            previous = answers.get(name)
+            previous = responses.get(name)
             started = trio.current_time()
             if previous is not None and not _is_due(previous, name, installed, expected, service_state):
                 continue
             if probes == _MAX_PROBES_PER_PORT:
                 return
             probes += 1
-            answer = await _request(listener, protocol, name, installed)
-            versions = installed.versions(_concerned(answer, name, installed))
-            answer = replace(answer, at=started, service_state=service_state, versions=versions)
-            answers[name] = _with_history(answer, previous, name)
+            response = await _request(listener, protocol, name, installed)
+            versions = installed.versions(_concerned(response, name, installed))
+            response = replace(response, at=started, service_state=service_state, versions=versions)
+            responses[name] = _with_history(response, previous, name)
             if trio.current_time() - started > _SLOW_PROBE_SECONDS:
                 return
-        speaks_tls = any(answer.leaves for answer in answers.values())
+        speaks_tls = any(response.leaves for response in responses.values())
         if names and not speaks_tls and not _is_known(listener.port):
             self._protocols[port] = listener.processes, None
 
     async def _protocol_of(self, listener: Listener) -> str | None:
-        """Return how TLS begins at a place, as `check` has it; None if it must not be asked."""
-        port, key = listener.port, (listener.service, listener.port)
+        """Return the listener's STARTTLS protocol, "" for direct TLS, or None if it must not be probed."""
+        port = listener.port
+        key = (listener.service, listener.port)
         if port in _NEVER:
             return None
         if _is_known(port):
@@ -218,17 +228,18 @@ class Sights:
                 with trio.move_on_after(_LISTEN):
                     async with await connect(listener.place()) as connection:
                         greeting = bytes(await connection.receive_some(4096)) or b"closed"
-                protocol = next((one for start, one in _GREETINGS.items() if greeting.startswith(start)), None)
+                protocol = next((name for prefix, name in _GREETINGS.items() if greeting.startswith(prefix)), None)
             except (OSError, trio.BrokenResourceError):
-                greeting, protocol = b"closed", None
+                greeting = b"closed"
+                protocol = None
             self._protocols[key] = listener.processes, protocol if greeting else ""
         return self._protocols[key][1]
 
 
 def _found(leaf: Leaf, file: str, listener: Listener | None = None) -> dict[str, str]:
-    place = {} if listener is None else {"place": f"{this_host()}:{listener.port}", "program": str(listener)}
-    named = {"file": f"{this_host()}:{file}"} if file else {}
-    return {"certificate": leaf.pem, **place, **named}
+    listener_fields = {} if listener is None else {"place": f"{this_host()}:{listener.port}", "program": str(listener)}
+    file_fields = {"file": f"{this_host()}:{file}"} if file else {}
+    return {"certificate": leaf.pem, **listener_fields, **file_fields}
 
 
 def _is_web(port: int) -> bool:
@@ -240,7 +251,7 @@ def _is_known(port: int) -> bool:
 
 
 def _names_to_request(port: int, protocol: str, installed: Installed, read: Collection[str]) -> Sequence[str]:
-    """Return the names to request at a port whose service has `read` these certificates."""
+    """Return the names to request at a port whose service has opened the files of `read_certificates`."""
     if protocol in SINGLE_CERTIFICATE_PROTOCOLS:
         return [_NO_NAME]
     if _is_web(port):
@@ -259,7 +270,7 @@ def _names_to_request(port: int, protocol: str, installed: Installed, read: Coll
 
 
 def _offers_no_tls(nameless: _Answer | None) -> bool:
-    """Return True if the answer to a handshake without a name shows that requesting names is useless."""
+    """Return True if the response to a handshake without a name shows that requesting names is useless."""
     if nameless is None or nameless.leaves:
         return False
     return not (nameless.handshake_refused or _is_web(nameless.listener.port))
@@ -267,15 +278,15 @@ def _offers_no_tls(nameless: _Answer | None) -> bool:
 
 async def _request(listener: Listener, protocol: str, name: str, installed: Installed) -> _Answer:
     """Request a name as a client does, and again for each other key type that is installed for the name."""
-    place = listener.place(protocol)
+    target = listener.place(protocol)
     with trio.move_on_after(_PROBE_TIMEOUT_SECONDS):
         try:
-            default = await look(place, name)
+            default = await look(target, name)
             leaves = [default]
             if covers(default.names, name):
                 for key_type in sorted(installed.key_types(name) - {"", default.key_type}):
                     with suppress(HandshakeRefused):
-                        leaves.append(await look(place, name, key_type))
+                        leaves.append(await look(target, name, key_type))
         except (NoTls, Unseen) as error:
             return _Answer(listener=listener, handshake_refused=isinstance(error, HandshakeRefused))
         return _Answer(listener=listener, leaves=tuple(dict.fromkeys(leaves)))
@@ -283,7 +294,7 @@ async def _request(listener: Listener, protocol: str, name: str, installed: Inst
 
 
 def _with_history(answer: _Answer, previous: _Answer | None, name: str) -> _Answer:
-    """Return an answer with what follows from the previous answer for the same name."""
+    """Return the response with its repeat count and last valid certificate, derived from the previous response."""
     if previous is None:
         return answer
     if (previous.listener, previous.leaves) == (answer.listener, answer.leaves):
@@ -303,7 +314,7 @@ def _matches(answer: _Answer, name: str, installed: Installed, answered: Collect
 
 
 def _concerned(answer: _Answer, name: str, installed: Installed) -> set[str]:
-    """Return the installed certificates whose renewal may change an answer."""
+    """Return the identities of the installed certificates whose renewal may change a response."""
     return {*installed.covering(name), *(match.identity for match in _matches(answer, name, installed))}
 
 
@@ -336,7 +347,7 @@ def _is_flawless(match: Match, name: str, installed: Installed) -> bool:
 def _sights_in(
     answer: _Answer, name: str, installed: Installed, answered: Collection[str]
 ) -> Iterator[tuple[str, Sight]]:
-    """Yield what an answer says about installed certificates, with their identities."""
+    """Yield the observations about installed certificates in a response, with the certificates' identities."""
     matches = _matches(answer, name, installed, answered)
     current = {match.identity for match in matches if match.current}
     for match in matches:
@@ -349,7 +360,7 @@ def _sights_in(
             if not (same_name and _is_web(answer.listener.port)):
                 continue  # mail servers and databases often run with a self-signed certificate on purpose
             conclusive = False
-        sight = Sight(
+        observation = Sight(
             listener=answer.listener,
             name=match.name,
             leaf=match.leaf,
@@ -357,19 +368,19 @@ def _sights_in(
             current=match.current,
             conclusive=conclusive,
         )
-        yield match.identity, sight
+        yield match.identity, observation
 
 
 def _add_lost_name(sights: dict[str, list[Sight]], answer: _Answer, name: str, installed: Installed) -> None:
-    """Add a sight if a name that got a managed certificate now gets another site's, unless the site has moved."""
+    """Add an observation if a name that got a managed certificate now gets another site's, unless it has moved."""
     if answer.lost is None or not answer.leaves:
         return
     match = installed.match(answer.lost, name)
     if match is None or match.status is NameStatus.FOREIGN:
         return
-    others = [sight for sight in sights.get(match.identity, ()) if sight.status is not NameStatus.FOREIGN]
-    moved = any(sight.listener.port != answer.listener.port or sight.name == match.name for sight in others)
+    others = [existing for existing in sights.get(match.identity, ()) if existing.status is not NameStatus.FOREIGN]
+    moved = any(other.listener.port != answer.listener.port or other.name == match.name for other in others)
     if moved or (others and name == _NO_NAME):
         return
-    sight = Sight(listener=answer.listener, name=match.name, leaf=answer.leaves[0], status=NameStatus.FOREIGN)
-    sights.setdefault(match.identity, []).append(sight)
+    observation = Sight(listener=answer.listener, name=match.name, leaf=answer.leaves[0], status=NameStatus.FOREIGN)
+    sights.setdefault(match.identity, []).append(observation)

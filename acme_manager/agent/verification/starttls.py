@@ -1,4 +1,4 @@
-"""Switch to TLS where a connection begins without it: one short dialogue per protocol."""
+"""Negotiates STARTTLS on connections that begin in plain text, with one short exchange per protocol."""
 
 from __future__ import annotations
 
@@ -11,15 +11,20 @@ import trio
 
 from acme_manager.errors import AcmeManagerError
 
-_LONGEST_LINE = 8192  # bytes
+_LONGEST_LINE = 8192  # of one line or packet
 _MOST_LINES = 100
-_LEAVE = 2.0  # seconds
+_LEAVE = 2.0
 
 _LDAP_REQUEST = bytes.fromhex("301d02010177188016") + b"1.3.6.1.4.1.1466.20037"  # RFC 4511 section 4.14.1
 # The ID of an LDAPMessage in BER, then an ExtendedResponse: its size, and its resultCode.
 _LDAP_ANSWER = re.compile(rb"\x02.{2,5}?\x78(?:[\x00-\x7f]|\x81.|\x82..|\x83.{3}|\x84.{4})\x0a\x01(.)", re.DOTALL)
-_MYSQL_GREETING, _MYSQL_ERROR, _MYSQL_OTHER_LOGIN = 10, 0xFF, 0xFE  # first bytes of packets
-_MYSQL_TLS, _MYSQL_CLIENT = 0x0800, 0x88A00  # capabilities: TLS; also protocol 4.1, and its kinds of logins
+# first bytes of packets
+_MYSQL_GREETING = 10
+_MYSQL_ERROR = 0xFF
+_MYSQL_OTHER_LOGIN = 0xFE
+# capabilities: TLS; also protocol 4.1, and its kinds of logins
+_MYSQL_TLS = 0x0800
+_MYSQL_CLIENT = 0x88A00
 _MYSQL_SETTINGS = bytes.fromhex("00000001 21") + bytes(23)  # maximum packet size, character set, filler
 _MYSQL_REQUEST = _MYSQL_CLIENT.to_bytes(4, "little") + _MYSQL_SETTINGS  # SSLRequest
 _MYSQL_WITHOUT_TLS = (_MYSQL_CLIENT & ~_MYSQL_TLS).to_bytes(4, "little") + _MYSQL_SETTINGS
@@ -36,14 +41,16 @@ class HandshakeRefused(NoTls):
 
 
 class Unseen(AcmeManagerError):
-    """The server does not talk to us: it is busy, or lets only others in. So what it shows them is unknown."""
+    """The server is busy or rejects this host, so the certificate that it serves to other clients is unknown."""
 
 
 class _Conversation:
-    """A connection, read by lines or by numbers of bytes. `name` is what the certificate is for."""
+    """A connection that is read by lines or by byte counts. `name` is the domain that the certificate is for."""
 
     def __init__(self, stream: trio.abc.Stream, name: str = "") -> None:
-        self._stream, self._read, self.name = stream, bytearray(), name
+        self._stream = stream
+        self._read = bytearray()
+        self.name = name
 
     async def say(self, octets: bytes) -> None:
         await self._stream.send_all(octets)
@@ -60,9 +67,9 @@ class _Conversation:
     async def octets(self, number: int) -> bytes:
         while len(self._read) < number:
             await self._more()
-        found = bytes(self._read[:number])
+        data = bytes(self._read[:number])
         del self._read[:number]
-        return found
+        return data
 
     async def until(self, text: bytes) -> None:
         while text not in self._read:
@@ -72,7 +79,7 @@ class _Conversation:
         del self._read[: self._read.index(text) + len(text)]
 
     async def greeting(self, start: bytes, *, after: bytes = b"", refusals: tuple[bytes, ...]) -> None:
-        """Read the server's first lines, like `line_of`. Raises Unseen for one that begins with a refusal."""
+        """Read the greeting like `expect_line`. Raises ProbeInconclusive if it begins with a refusal."""
         line = await self.line()
         if line.startswith(refusals):
             raise Unseen(f"the server answered {line[:80].decode(errors='replace')!r}")
@@ -80,9 +87,10 @@ class _Conversation:
         await self.line_of(start, after=after)
 
     async def line_of(self, start: bytes, *, after: bytes = b"") -> None:
-        """Read up to the line that begins with `start`, skipping lines that begin with `after`. Raises NoTls.
+        """Read up to the line that begins with `prefix`, skipping lines that begin with `skip_prefix`.
 
         Once a line has opened a multi-line reply (`220-`), any text may follow until its last line (RFC 959, 4.2).
+        Raises TlsUnavailable.
         """
         in_multiline_reply = False
         for _ in range(_MOST_LINES):
@@ -106,22 +114,22 @@ _Dialogue = Callable[[_Conversation], Awaitable[None]]
 
 
 def _in_lines(ready: bytes, refusals: tuple[bytes, ...], *steps: tuple[bytes, bytes, bytes]) -> _Dialogue:
-    """Return the dialogue of a protocol that talks in lines.
+    """Return the STARTTLS negotiation for a line-based protocol.
 
-    Each step is a command, how the line begins that agrees, and how those begin that may come before it.
+    Each step is a command, the prefix of its success line, and the prefix of lines that may precede that line.
     """
 
-    async def talk(with_server: _Conversation) -> None:
-        await with_server.greeting(ready, after=ready + b"-", refusals=refusals)
-        for command, agreed, before in steps:
-            await with_server.say(command + b"\r\n")
-            await with_server.line_of(agreed, after=before)
+    async def negotiate_starttls(connection: _Conversation) -> None:
+        await connection.greeting(ready, after=ready + b"-", refusals=refusals)
+        for command, success_prefix, skip_prefix in steps:
+            await connection.say(command + b"\r\n")
+            await connection.line_of(success_prefix, after=skip_prefix)
 
-    return talk
+    return negotiate_starttls
 
 
 async def _xmpp(with_server: _Conversation) -> None:
-    """RFC 6120 section 5.4, as a client."""
+    """Negotiate STARTTLS as an XMPP client (RFC 6120 section 5.4)."""
     stream = "xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' version='1.0'"
     await with_server.say(f"<?xml version='1.0'?><stream:stream to='{with_server.name}' {stream}>".encode())
     await with_server.until(b"</stream:features>")
@@ -131,37 +139,37 @@ async def _xmpp(with_server: _Conversation) -> None:
 
 
 async def _ldap(with_server: _Conversation) -> None:
-    """RFC 4511 section 4.14."""
+    """Negotiate LDAP StartTLS (RFC 4511 section 4.14)."""
     await with_server.say(_LDAP_REQUEST)
     tag, size = await with_server.octets(2)
     if size & 0x80:
         size = int.from_bytes(await with_server.octets(size & 0x7F))
     if tag != 0x30 or size > _LONGEST_LINE:
         raise NoTls("the server's answer is not LDAP")
-    answer = _LDAP_ANSWER.match(await with_server.octets(size))
-    if answer is None:
+    response = _LDAP_ANSWER.match(await with_server.octets(size))
+    if response is None:
         raise NoTls("the server's answer is not a StartTLS response")
-    if code := ord(answer[1]):
+    if code := ord(response[1]):
         raise NoTls(f"the server refused StartTLS with result code {code}")
 
 
 async def _postgres(with_server: _Conversation) -> None:
-    """PostgreSQL's documentation, "Message Flow", SSL Session Encryption."""
+    """Request TLS as in PostgreSQL's documentation, "Message Flow", SSL Session Encryption."""
     await with_server.say(_POSTGRES_REQUEST)
-    answer = await with_server.octets(1)
-    if answer == b"E":
+    response = await with_server.octets(1)
+    if response == b"E":
         raise Unseen("the server answered with an error")
-    if answer != b"S":
+    if response != b"S":
         raise NoTls("the server does not support TLS")
 
 
 async def _mysql(with_server: _Conversation) -> None:
-    """MySQL's documentation of its protocol, "Connection Phase"; MariaDB has the same."""
+    """Request TLS as in MySQL's protocol documentation, "Connection Phase". MariaDB works the same way."""
     _, greeting = await _mysql_packet(with_server)
     if greeting[0] == _MYSQL_ERROR:
         raise Unseen(f"the server answered {greeting[3:83].decode(errors='replace')!r}")
-    _, end, rest = greeting.partition(b"\0")  # of its version; then a number, 8 random bytes and a zero
-    if greeting[0] != _MYSQL_GREETING or not end:
+    _, terminator, rest = greeting.partition(b"\0")  # the version, then a number, 8 random bytes and a zero
+    if greeting[0] != _MYSQL_GREETING or not terminator:
         raise NoTls("the server's answer is not MySQL")
     if not int.from_bytes(rest[13:15], "little") & _MYSQL_TLS:
         with trio.move_on_after(_LEAVE), suppress(NoTls, trio.BrokenResourceError):
@@ -176,14 +184,14 @@ async def _mysql_login(with_server: _Conversation, packet_number: int, capabilit
     The server counts connections that end before a login, and blocks a host after `max_connect_errors` of them.
     """
     await with_server.say(_mysql_packed(packet_number, capabilities + _MYSQL_USER))
-    number, answer = await _mysql_packet(with_server)
-    if answer[0] == _MYSQL_OTHER_LOGIN:
-        await with_server.say(_mysql_packed(number + 1, b""))
+    sequence_number, response = await _mysql_packet(with_server)
+    if response[0] == _MYSQL_OTHER_LOGIN:
+        await with_server.say(_mysql_packed(sequence_number + 1, b""))
         await _mysql_packet(with_server)
 
 
 async def _mysql_packet(with_server: _Conversation) -> tuple[int, bytes]:
-    """Return the number of the next packet, and its content, which is not empty."""
+    """Return the next packet's sequence number and its payload, which is not empty."""
     *size, number = await with_server.octets(4)
     if not 0 < int.from_bytes(size, "little") <= _LONGEST_LINE:
         raise NoTls("the server's answer is not MySQL")
@@ -211,9 +219,9 @@ SINGLE_CERTIFICATE_PROTOCOLS = frozenset({"ldap", "mysql", "postgres"})  # their
 
 
 async def start_tls(stream: trio.abc.Stream, protocol: str, name: str) -> None:
-    """Switch a server to TLS, up to where the handshake begins; `name` is the domain that the certificate is for.
+    """Negotiate STARTTLS up to the start of the handshake. `name` is the domain that the certificate is for.
 
-    Raises NoTls, Unseen, and what the stream raises.
+    Raises TlsUnavailable, ProbeInconclusive and the stream's errors.
     """
     await _DIALOGUES[protocol](_Conversation(stream, name))
 
@@ -222,12 +230,12 @@ _FAREWELLS = {"smtp": b"QUIT\r\n", "imap": b"a LOGOUT\r\n", "pop3": b"QUIT\r\n",
 
 
 async def take_leave(tls: trio.SSLStream[Any], protocol: str) -> None:
-    """After the handshake, part as a client does that has what it wants: otherwise services log errors, or ban us."""
+    """End the session after the handshake like a normal client. Otherwise services log errors, or ban this host."""
     with trio.move_on_after(_LEAVE), suppress(NoTls, trio.BrokenResourceError):
         if protocol == "mysql":
             await _mysql_login(_Conversation(tls), 2, _MYSQL_REQUEST)
-        elif farewell := _FAREWELLS.get(protocol):
-            await tls.send_all(farewell)
+        elif logout_command := _FAREWELLS.get(protocol):
+            await tls.send_all(logout_command)
             while await tls.receive_some(4096):
                 pass
-        await tls.unwrap()  # reads what is left: with that in its buffers, the system would send a reset
+        await tls.unwrap()  # drains pending data, which would otherwise make the kernel send a reset

@@ -1,4 +1,4 @@
-"""Verifies after each run what clients get: at the servers in `check`, and at the services of this host.
+"""Verifies after each run which certificates are served: by the servers in `check`, and by this host's services.
 
 All of this is optional work. An error or a timeout leaves certificates "not verified", and never fails the run.
 """
@@ -62,7 +62,7 @@ class Verification(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problems(self) -> dict[str, str]:
-        """Why clients don't get a good certificate, by identity. Certificates that are not verified are no problem."""
+        """The reason why clients don't get a good certificate, by identity. Unverified certificates are left out."""
         problems = {}
         for identity, result in self.results.items():
             if result.wrong:
@@ -88,7 +88,7 @@ def not_verified(reason: str) -> ProbeResult:
 
 
 class Verifier:
-    """Verifies deployments and discovers unmanaged certificates. Remembers the services' answers between runs."""
+    """Verifies deployments and discovers unmanaged certificates. Caches the services' responses between runs."""
 
     def __init__(self, metrics: ClientMetrics) -> None:
         self.sights = Sights()
@@ -127,7 +127,9 @@ class Verifier:
         applies.
         """
         common = config.common
-        with_check = [wanted for wanted in config.certificates if wanted.check and common.certificate_dir]
+        with_check = [
+            certificate for certificate in config.certificates if certificate.check and common.certificate_dir
+        ]
         if not (with_check or common.verify or common.discover):
             self._metrics.served.forget_others()
             return Verification(checked={}, on_host={}, not_revocable=frozenset())
@@ -137,7 +139,9 @@ class Verifier:
             leaves = await self._read_installed(common, identities)
         run_check = partial(self._run_check, common=common, neighbors=leaves.values(), changed=changed, now=now)
         results = await together(run_check, with_check, at_once=_MAX_CONCURRENT_CHECKS)
-        checked = {wanted.identity: result for wanted, result in zip(with_check, results, strict=True) if result}
+        checked = {
+            certificate.identity: result for certificate, result in zip(with_check, results, strict=True) if result
+        }
         not_revocable = {identity for identity, result in checked.items() if result.unseen}
         on_host: Mapping[str, ProbeResult] = {}
         files_read = False
@@ -175,14 +179,14 @@ class Verifier:
         reasons: dict[str, str] = {}
         with isolated(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
             leaves = await self._read_installed(common, identities)
-            fresh = Sights(self.sights.readings)  # earlier answers may be out of date
-            for identity, sights in (await fresh.look(Installed(leaves, {}))).items():
-                for sight in sights:
-                    if _is_version_of(sight, leaves[identity]):
+            fresh_prober = Sights(self.sights.readings)  # cached responses may be out of date
+            for identity, observations in (await fresh_prober.look(Installed(leaves, {}))).items():
+                for observation in observations:
+                    if _is_version_of(observation, leaves[identity]):
                         reasons.setdefault(
                             identity,
-                            f"{sight.listener} still serves the certificate: configure that service to use another "
-                            "certificate",
+                            f"{observation.listener} still serves the certificate: configure that service to use "
+                            "another certificate",
                         )
         if outcome.failure:
             return dict.fromkeys(identities, f"a service may still use the certificate ({outcome.failure})")
@@ -204,11 +208,11 @@ class Verifier:
                 expected = await in_folder(Verifier, _read_pem, paths_of(common, wanted.identity), patience=math.inf)
             except FileNotFoundError:
                 return None
-            patience = RELOAD if wanted.identity in changed else 0.0
+            retry_timeout = RELOAD if wanted.identity in changed else 0.0
             verify = partial(
-                probe, expected=expected, name=wanted.domain, patience=patience, neighbors=neighbors, now=now
+                probe, expected=expected, name=wanted.domain, patience=retry_timeout, neighbors=neighbors, now=now
             )
-            results = await together(verify, [parse_check(place) for place in wanted.check.split()])
+            results = await together(verify, [parse_check(address) for address in wanted.check.split()])
         if outcome.failure:
             return not_verified(outcome.failure)
         result = worst(results)
@@ -218,7 +222,7 @@ class Verifier:
         return result
 
     async def _read_installed(self, common: CommonSection, identities: Collection[str]) -> Mapping[str, Leaf]:
-        def read() -> Mapping[str, Leaf]:
+        def read_and_watch_leaves() -> Mapping[str, Leaf]:
             leaves = {}
             for identity in identities:
                 paths = paths_of(common, identity)
@@ -227,13 +231,18 @@ class Verifier:
                     self._readers.watch(identity, paths.every())
             return leaves
 
-        return await in_folder(Verifier, read, patience=math.inf)
+        return await in_folder(Verifier, read_and_watch_leaves, patience=math.inf)
 
     async def _discover_files(self, common: CommonSection) -> bool:
-        """Read the unmanaged certificates that settings name. Return False on failure: the previous result stays."""
+        """Read the unmanaged certificates in service configurations.
+
+        On failure, keep the last result and return False.
+        """
         with isolated(OptionalTask.DISCOVERY, self._metrics, _FILES_TIMEOUT_SECONDS) as outcome:
-            found = await in_folder(OtherFiles, self._other_files.read, common.certificate_dir, patience=math.inf)
-            self._unmanaged = dict(found)
+            leaves_by_file = await in_folder(
+                OtherFiles, self._other_files.read, common.certificate_dir, patience=math.inf
+            )
+            self._unmanaged = dict(leaves_by_file)
         return not outcome.failure
 
     async def _verify_host(
@@ -247,38 +256,43 @@ class Verifier:
     ) -> Mapping[str, ProbeResult]:
         expected = {*changed, *self._just_read}
         self._just_read.clear()
-        sights = await self._wait_for(installed, expected, verified)
-        reloaded = await self._reload(common, installed, sights) if reload else ()
+        observations = await self._wait_for(installed, expected, verified)
+        reloaded = await self._reload(common, installed, observations) if reload else ()
         if reloaded:
-            sights = await self._wait_for(installed, reloaded, verified)
-        return {identity: await _summarize(found, installed.leaves[identity]) for identity, found in sights.items()}
+            observations = await self._wait_for(installed, reloaded, verified)
+        return {
+            identity: await _summarize(observed, installed.leaves[identity])
+            for identity, observed in observations.items()
+        }
 
     async def _wait_for(
         self, installed: Installed, expected: Collection[str], verified: Collection[str]
     ) -> SightsByIdentity:
-        """Probe until services serve the `expected` certificates, or a reload would be over. Raises TooSlowError."""
+        """Probe until services serve the `expected` certificates, or RELOAD_WAIT_SECONDS pass. Raises TooSlowError."""
         deadline = trio.current_time() + RELOAD
-        pause = PAUSE
+        delay = PAUSE
         while True:
             with trio.fail_after(_HOST_TIMEOUT_SECONDS):
-                sights = await self.sights.look(installed, expected, verified)
-            waiting = any(not sight.current for identity in expected for sight in sights.get(identity, ()))
-            if not waiting or trio.current_time() + pause > deadline:
-                return sights
-            await trio.sleep(pause)
-            pause *= 2
+                observations = await self.sights.look(installed, expected, verified)
+            waiting = any(
+                not observation.current for identity in expected for observation in observations.get(identity, ())
+            )
+            if not waiting or trio.current_time() + delay > deadline:
+                return observations
+            await trio.sleep(delay)
+            delay *= 2
 
     async def _reload(self, common: CommonSection, installed: Installed, sights: SightsByIdentity) -> Collection[str]:
         """Reload each unit once for each version that it doesn't serve yet. Return the identities concerned."""
-        due: dict[str, list[str]] = {}
-        for identity, found in sights.items():
-            for listener in dict.fromkeys(sight.listener for sight in found if sight.needs_reload):
+        identities_by_command: dict[str, list[str]] = {}
+        for identity, observed in sights.items():
+            for listener in dict.fromkeys(observation.listener for observation in observed if observation.needs_reload):
                 command = await remedy_for(listener)
-                reload = command, installed.leaves[identity]
-                if command.startswith(_RELOAD_COMMAND) and reload not in self._reloads:
-                    self._reloads.add(reload)
-                    due.setdefault(command, []).append(identity)
-        for command, identities in due.items():
+                reload_key = command, installed.leaves[identity]
+                if command.startswith(_RELOAD_COMMAND) and reload_key not in self._reloads:
+                    self._reloads.add(reload_key)
+                    identities_by_command.setdefault(command, []).append(identity)
+        for command, identities in identities_by_command.items():
             error = await run_command(Command(text=command, timeout=common.post_cmd_timeout), identities, os.environ)
             if error:
                 self._reloads -= {(command, installed.leaves[identity]) for identity in identities}  # for a retry
@@ -294,16 +308,18 @@ class Verifier:
                     command=command,
                     certificates=identities,
                 )
-        return {identity for identities in due.values() for identity in identities}
+        return {identity for identities in identities_by_command.values() for identity in identities}
 
     def _update_metrics(self, config: ClientConfig, verification: Verification) -> None:
         """Set the metrics of the certificates that have a result, or had one earlier."""
         results = verification.results
         self._with_metric |= results.keys()
-        for wanted in config.certificates:
-            if wanted.identity in self._with_metric:
-                result = results.get(wanted.identity, not_verified(""))
-                self._metrics.served.tell(wanted.issuer, wanted.name, wanted.domain, unseen=result.unseen, ok=result.ok)
+        for certificate in config.certificates:
+            if certificate.identity in self._with_metric:
+                result = results.get(certificate.identity, not_verified(""))
+                self._metrics.served.tell(
+                    certificate.issuer, certificate.name, certificate.domain, unseen=result.unseen, ok=result.ok
+                )
         self._metrics.served.forget_others()
 
 
@@ -314,21 +330,23 @@ def _read_pem(paths: Paths) -> str:
 
 def _is_version_of(sight: Sight, installed: Leaf) -> bool:
     """Return True if a service probably got its certificate from the files of the installed certificate."""
-    alike = (sight.leaf.names, sight.leaf.key_type) == (installed.names, installed.key_type)
-    return sight.current or (alike and sight.leaf.begins < installed.begins)
+    has_same_names_and_key_type = (sight.leaf.names, sight.leaf.key_type) == (installed.names, installed.key_type)
+    return sight.current or (has_same_names_and_key_type and sight.leaf.begins < installed.begins)
 
 
 async def _summarize(sights: Sequence[Sight], installed: Leaf) -> ProbeResult:
-    """Combine what services serve for the names of one certificate, with one message for each faulty service."""
-    faults = sorted((sight for sight in sights if not sight.current), key=_severity)
+    """Combine the observations for the names of one certificate, with one message for each faulty service."""
+    faults = sorted((observation for observation in sights if not observation.current), key=_severity)
     if not faults:
-        warnings = dict.fromkeys(installed.lacks(sight.leaf, sight.listener) for sight in sights)
-        why = "; ".join(filter(None, warnings))
-        return ProbeResult(ok=True, status=sights[0].status, why=why, serial=installed.serial, not_after=installed.ends)
+        warnings = dict.fromkeys(installed.lacks(observation.leaf, observation.listener) for observation in sights)
+        message = "; ".join(filter(None, warnings))
+        return ProbeResult(
+            ok=True, status=sights[0].status, why=message, serial=installed.serial, not_after=installed.ends
+        )
     by_service: dict[str, Sight] = {}
-    for sight in faults:
-        by_service.setdefault(str(sight.listener), sight)
-    messages = [await _describe_fault(sight) for sight in by_service.values()]
+    for fault in faults:
+        by_service.setdefault(str(fault.listener), fault)
+    messages = [await _describe_fault(fault) for fault in by_service.values()]
     first = faults[0]
     return ProbeResult(
         ok=False,
@@ -349,12 +367,12 @@ async def _describe_fault(sight: Sight) -> str:
     served = sight.leaf
     if sight.status is NameStatus.FOREIGN:
         if not covers(served.names, sight.name):
-            what = f"the certificate of {listed(sorted(served.names))}"
+            description = f"the certificate of {listed(sorted(served.names))}"
         elif served.self_signed:
-            what = "a self-signed certificate"
+            description = "a self-signed certificate"
         else:
-            what = f"an unmanaged certificate (serial {served.serial})"
-        return f"{sight.listener} serves {what} for {sight.name}: {_USE_INSTALLED_FILES}"
+            description = f"an unmanaged certificate (serial {served.serial})"
+        return f"{sight.listener} serves {description} for {sight.name}: {_USE_INSTALLED_FILES}"
     return (
         f"{sight.listener} serves an {sight.status} certificate for {sight.name}, valid until "
         f"{served.ends:%Y-%m-%d %H:%M} UTC. To fix this: {await remedy_for(sight.listener)}; if that doesn't help, "
