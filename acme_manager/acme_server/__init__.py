@@ -1,10 +1,10 @@
-"""The server half of ACME (RFC 8555): any ACME client orders here, and gets what our own CAs issue.
+"""The ACME server (RFC 8555): any ACME client can order here, and gets a certificate from a configured issuer.
 
-A client can do what the token allows that it has registered with, and loses that with the token. It can reach any node,
-and an order goes on when the leader changes. What is known to be refused by a CA is refused here.
+A client has the permissions of the token that it registered with, and loses them with that token. It can use any node,
+and its order continues when the leader changes. Orders that a CA is known to reject are rejected here.
 
-The doors: `server` makes the server and its listener, `clients` has the accounts and orders, `api` has
-the routes and what pages show of clients.
+Public modules: `server` creates the server and its listener, `clients` has the accounts and orders, and `api` has the
+routes and the client data that the web UI shows.
 
-Begin with `routes.py`, where each request of a client has a function.
+Start with `routes.py`, which has a function for each request of a client.
 """

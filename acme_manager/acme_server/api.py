@@ -1,4 +1,4 @@
-"""`/api/v1`: a token's ACME key, and the approval of ACME clients that can't be given one."""
+"""`/api/v1` routes for a token's EAB credentials, and for approving ACME clients that can't use EAB."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ async def make_acme_key(token_id: str) -> Response:
 
 
 async def acme_key_of(token: Token) -> AcmeKeyAnswer:
-    """Return a token's ACME key, and where it can order. Raises NotFound, InvalidRequest, StorageUnavailable."""
+    """Return a token's EAB credentials and directory URLs. Raises NotFound, InvalidRequest, StorageUnavailable."""
     acme = server()
-    key = await acme.master.key_of(token)
+    credentials = await acme.master.key_of(token)
     if not token.has_acme_key:
         raise InvalidRequest(
             "EAB credentials need a token with the scope 'create': use such a token, or ask an administrator to add "
@@ -69,14 +69,16 @@ async def acme_key_of(token: Token) -> AcmeKeyAnswer:
         )
     issuers = [name for name in services().issuers.names() if services().authorization.may_use_issuer(token, name)]
     directories = {name: acme.url(name, "directory") for name in issuers}
-    usual = acme.url("directory")
+    default_directory = acme.url("directory")
     if acme.issuer not in directories:
-        usual = next(iter(directories.values()), usual)
-    return AcmeKeyAnswer(kid=key.kid, hmac_key=key.hmac_key, directory=usual, directories=directories)
+        default_directory = next(iter(directories.values()), default_directory)
+    return AcmeKeyAnswer(
+        kid=credentials.kid, hmac_key=credentials.hmac_key, directory=default_directory, directories=directories
+    )
 
 
 def _token(token_id: str) -> Token:
-    """Return the token that a request is about. Raises NotAuthenticated, TokenNotFound."""
+    """Authenticate the caller, and return the token that it asks for. Raises NotAuthenticated, TokenNotFound."""
     request = current_request()
     if sends_token():
         token = require_token()
@@ -134,7 +136,9 @@ async def list_pending_accounts() -> Response:
     client of the IP address with the most registrations.
     """
     waiting = pending_accounts()
-    return answer([filled(PendingAccountAnswer, one, created=from_milliseconds(one.created_at)) for one in waiting])
+    return answer(
+        [filled(PendingAccountAnswer, account, created=from_milliseconds(account.created_at)) for account in waiting]
+    )
 
 
 @account_routes.post("/approve")
@@ -175,33 +179,45 @@ async def clear_pending_accounts() -> Response:
 
 
 def accounts_of(token: Token) -> Collection[str]:
-    """Return the accounts that have registered with a token's key."""
+    """Return the IDs of the accounts that registered with a token's EAB credentials."""
     return server().accounts.with_token(token.id)
 
 
 def pending_accounts() -> Sequence[PendingAccount]:
-    """Return the clients that wait, the newest first. Raises NotFound if the ACME server is off."""
+    """Return the accounts waiting for approval, newest first. Raises NotFound if the ACME server is disabled."""
     return server().accounts.pending.all()
 
 
 async def approve(account: str, token_id: str) -> None:
-    """Give a client the rights of a token, and note which. Raises what AccountActions.approve does, TokenNotFound."""
-    request, acme = current_request(), server()
+    """Give a pending account the permissions of a token, and record the change for the audit log.
+
+    Raises TokenNotFound, and the errors of AcmeAccountActions.approve_account.
+    """
+    request = current_request()
+    acme = server()
     request.audited = account
-    client, token = acme.accounts.pending.find(account), services().tokens.get(token_id)
-    rights = {"token": token.id, "from": client.came_from, "names": token.domains, "issuers": token.issuers}
-    request.note_change(difference(None, {**rights, "purpose": token.purpose, "client": client.client}))
+    pending_account = acme.accounts.pending.find(account)
+    token = services().tokens.get(token_id)
+    permissions = {
+        "token": token.id,
+        "from": pending_account.came_from,
+        "names": token.domains,
+        "issuers": token.issuers,
+    }
+    request.note_change(difference(None, {**permissions, "purpose": token.purpose, "client": pending_account.client}))
     await AccountActions(acme).approve(account, token)
 
 
 def refuse(account: str) -> None:
-    """Refuse a client, and note which. Raises NotFound, NotLeader, NoQuorum."""
+    """Deny a pending account, and record that for the audit log. Raises NotFound, NotLeader, NoQuorum."""
     request = current_request()
     request.audited = account
-    client = server().accounts.pending.refuse(account)
-    request.note_change(difference(None, {"from": client.came_from, "client": client.client}))
+    denied_account = server().accounts.pending.refuse(account)
+    request.note_change(difference(None, {"from": denied_account.came_from, "client": denied_account.client}))
 
 
 def clear() -> None:
-    """Forget all clients that wait, and note how many. Raises NotLeader, NoQuorum."""
-    current_request().note_change(f"{server().accounts.pending.clear()} pending clients removed")
+    """Remove all pending accounts, and record their number for the audit log. Raises NotLeader, NoQuorum."""
+    request = current_request()
+    removed_count = server().accounts.pending.clear()
+    request.note_change(f"{removed_count} pending clients removed")

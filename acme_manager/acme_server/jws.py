@@ -1,6 +1,6 @@
-"""Signed requests of ACME clients (RFC 8555 section 6.2): flattened JSON, one signature, a key or an account.
+"""Verifies the signed requests of ACME clients (RFC 8555 section 6.2), and issues anti-replay nonces (section 6.5).
 
-Nonces prevent that one is sent again (section 6.5).
+A request is a JWS in flattened JSON serialization, with one signature by a key or an account.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from joserfc.jws import JWSRegistry
 from acme_manager.acme_server.problems import AcmeProblem
 from acme_manager.domain.encoding import b64, from_json
 
-# For accounts and certificates' own keys: neither `none`, nor a MAC, which could be forged with a public key.
+# For account keys and certificate keys. Excludes `none`, and MACs, which could be forged with a public key.
 _ALGORITHMS = {
     "RSA": ("RS256",),
     "P-256": ("ES256",),
@@ -45,35 +45,35 @@ _KINDS: Mapping[str, Any] = {"RSA": RSAKey, "EC": ECKey, "OKP": OKPKey}
 
 
 class SignedMessage(msgspec.Struct, frozen=True):
-    """A request before its signature is checked: its protected header, and the whole."""
+    """A JWS whose signature is not verified yet: its decoded protected header, and the complete JSON object."""
 
     header: Mapping[str, Any]
     whole: Mapping[str, Any]
 
     def text(self, name: str) -> str:
-        """Return a text in the header; empty if it is missing or no text."""
+        """Return a string from the protected header, or an empty string if it is missing or has another type."""
         value = self.header.get(name)
         return value if isinstance(value, str) else ""
 
     @property
     def signed(self) -> bytes:
-        """What its signature is over."""
+        """The bytes that the signature covers."""
         return f"{self.whole['protected']}.{self.whole['payload']}".encode()
 
     @property
     def signature(self) -> bytes:
-        """Its signature. Raises AcmeProblem."""
+        """The decoded signature. Raises AcmeProblem."""
         return decoded(self.whole["signature"], "the signature")
 
     @property
     def payload(self) -> bytes:
-        """What it says. Raises AcmeProblem."""
+        """The decoded payload. Raises AcmeProblem."""
         return decoded(self.whole["payload"], "the payload")
 
 
 def open_envelope(whole: object, what: str = "the request") -> SignedMessage:
-    """Read a JWS without checking its signature. Raises AcmeProblem."""
-    if not isinstance(whole, dict) or not all(isinstance(whole.get(one), str) for one in ("protected", "payload")):
+    """Parse a JWS without verifying its signature. `label` names the JWS in errors. Raises AcmeProblem."""
+    if not isinstance(whole, dict) or not all(isinstance(whole.get(name), str) for name in ("protected", "payload")):
         raise AcmeProblem(
             "malformed", f"{what} is not a JWS in flattened JSON serialization: it must have 'protected' and 'payload'"
         )
@@ -91,7 +91,7 @@ def open_envelope(whole: object, what: str = "the request") -> SignedMessage:
 
 
 def open_inner(whole: object, what: str) -> SignedMessage:
-    """Read a JWS inside another, which has no nonce of its own (RFC 8555 7.3.4, 7.3.5). Raises AcmeProblem."""
+    """Parse a JWS nested in another, which must have no nonce (RFC 8555 7.3.4, 7.3.5). Raises AcmeProblem."""
     inner = open_envelope(whole, what)
     if "nonce" in inner.header:
         raise AcmeProblem("malformed", f"the protected header of {what} must have no nonce")
@@ -99,27 +99,31 @@ def open_inner(whole: object, what: str) -> SignedMessage:
 
 
 def decoded(text: object, what: str) -> bytes:
-    """Decode base64url, also with padding. Raises AcmeProblem."""
-    if isinstance(text, str) and (found := _BASE64URL.fullmatch(text)):
+    """Decode base64url, with or without padding. `label` names the value in errors. Raises AcmeProblem."""
+    match = _BASE64URL.fullmatch(text) if isinstance(text, str) else None
+    if match:
+        unpadded = match[1]
         try:
-            return base64.urlsafe_b64decode(found[1] + "=" * (-len(found[1]) % 4))
+            return base64.urlsafe_b64decode(unpadded + "=" * (-len(unpadded) % 4))
         except binascii.Error:
             pass
     raise AcmeProblem("malformed", f"{what} is not base64url (RFC 7515 section 2)")
 
 
 def read_key(jwk: object, what: str = "'jwk'") -> str:
-    """Return the public key in a JWK, as text that is equal for equal keys (RFC 7638 section 3). Raises AcmeProblem.
+    """Return the public key in a JWK as canonical JSON (RFC 7638 section 3). Raises AcmeProblem.
 
-    Base64 has several spellings of the same bytes, and the libraries accept them.
+    Equal keys give equal text, although base64 has several spellings of the same bytes, which the libraries accept.
     """
     if not isinstance(jwk, Mapping):
         raise AcmeProblem("malformed", f"{what} must be a JSON Web Key (JWK) with the public key of the signer")
     members = _MEMBERS.get(str(jwk.get("kty")), ())
     for name in {"e", "n", "x", "y"}.intersection(members):
-        if not isinstance(value := jwk.get(name), str) or not _BASE64URL.fullmatch(value):
+        value = jwk.get(name)
+        if not isinstance(value, str) or not _BASE64URL.fullmatch(value):
             raise AcmeProblem("badPublicKey", f"'{name}' of {what} is not base64url (RFC 7515 section 2)")
-    return text_of(_imported(_text({name: str(jwk.get(name)).rstrip("=") for name in members})).public_key)
+    public_members = {name: str(jwk.get(name)).rstrip("=") for name in members}
+    return text_of(_imported(_text(public_members)).public_key)
 
 
 def _text(jwk: Mapping[str, Any]) -> str:
@@ -130,18 +134,18 @@ def _text(jwk: Mapping[str, Any]) -> str:
 def _imported(text: str) -> Any:
     jwk = json.loads(text)
     if _kind(jwk) in _ALGORITHMS:
-        kind = _KINDS[jwk["kty"]]
+        key_class = _KINDS[jwk["kty"]]
         try:
-            key = kind.binding.import_public_key(jwk)
+            key = key_class.binding.import_public_key(jwk)
         except (JoseError, ValueError, TypeError, KeyError, OverflowError) as error:
             raise AcmeProblem("badPublicKey", f"the public key can't be read: {error}") from error
-        if kind is not RSAKey or key.key_size in _RSA_SIZES:
-            return kind(key, key)
-    what = (
+        if key_class is not RSAKey or key.key_size in _RSA_SIZES:
+            return key_class(key, key)
+    message = (
         f"unsupported account key: use a key for one of {', '.join(ALGORITHMS)}. RSA keys must have {_RSA_SIZES[0]} "
         f"to {_RSA_SIZES[-1]} bits"
     )
-    raise AcmeProblem("badPublicKey", what)
+    raise AcmeProblem("badPublicKey", message)
 
 
 def _kind(jwk: Mapping[str, Any]) -> str:
@@ -149,34 +153,38 @@ def _kind(jwk: Mapping[str, Any]) -> str:
 
 
 def text_of(key: Any) -> str:
-    """Return the key of a certificate or a CSR as `read_key` does; empty for a kind that accounts can't have."""
-    for kind in _KINDS.values():
-        if kind.binding.check_cryptography_key(key):
-            with suppress(KeyError):  # it does not know the curve
-                jwk = {"kty": kind.key_type, **kind.binding.export_public_key(key)}
+    """Return the key of a certificate or CSR as canonical JWK text; empty for a type that accounts can't use."""
+    for key_class in _KINDS.values():
+        if key_class.binding.check_cryptography_key(key):
+            with suppress(KeyError):  # joserfc does not know the curve
+                jwk = {"kty": key_class.key_type, **key_class.binding.export_public_key(key)}
                 return _text(jwk) if _kind(jwk) in _ALGORITHMS else ""
     return ""
 
 
 def thumbprint(key: str) -> str:
-    """Return the thumbprint (RFC 7638) of a key that `read_key` has returned: 43 characters of base64url."""
+    """Return the thumbprint (RFC 7638) of a key from `canonicalize_jwk`: 43 characters of base64url."""
     return b64(hashlib.sha256(key.encode()).digest())
 
 
 def public_der(key: str) -> bytes:
-    """Return a key that `read_key` has returned in DER, as in certificates."""
+    """Return a key from `canonicalize_jwk` in DER, as certificates contain it."""
     der: bytes = _imported(key).as_der(private=False)
     return der
 
 
 def check_signature(envelope: SignedMessage, key: str) -> bytes:
-    """Return the payload if that key has signed it. Raises AcmeProblem."""
-    found, name = _imported(key), envelope.text("alg")
-    if name not in ALGORITHMS:
-        told = f"unsupported JWS algorithm: sign the request with one of {', '.join(ALGORITHMS)}"
-        raise AcmeProblem("badSignatureAlgorithm", told, members={"algorithms": list(ALGORITHMS)})
-    algorithm, fitting = JWSRegistry.algorithms[name], _ALGORITHMS[_kind(json.loads(key))]
-    if name not in fitting or not algorithm.verify(envelope.signed, envelope.signature, found):
+    """Verify that `key` has signed the JWS, and return the payload. Raises AcmeProblem."""
+    public_key = _imported(key)
+    algorithm_name = envelope.text("alg")
+    if algorithm_name not in ALGORITHMS:
+        message = f"unsupported JWS algorithm: sign the request with one of {', '.join(ALGORITHMS)}"
+        raise AcmeProblem("badSignatureAlgorithm", message, members={"algorithms": list(ALGORITHMS)})
+    algorithm = JWSRegistry.algorithms[algorithm_name]
+    allowed_algorithms = _ALGORITHMS[_kind(json.loads(key))]
+    if algorithm_name not in allowed_algorithms or not algorithm.verify(
+        envelope.signed, envelope.signature, public_key
+    ):
         raise AcmeProblem(
             "malformed",
             "the JWS signature does not match the key: check that the client signs with the key of this account",
@@ -185,7 +193,7 @@ def check_signature(envelope: SignedMessage, key: str) -> bytes:
 
 
 def check_mac(envelope: SignedMessage, key: bytes, wrong: str) -> bytes:
-    """Return the payload of an external account binding if it was made with that key. Raises AcmeProblem."""
+    """Verify the MAC of an external account binding, and return its payload. Raises AcmeProblem."""
     digest = _MACS.get(envelope.text("alg"))
     if digest is None:
         raise AcmeProblem("malformed", f"the external account binding must be signed with one of {', '.join(_MACS)}")
@@ -194,33 +202,38 @@ def check_mac(envelope: SignedMessage, key: bytes, wrong: str) -> bytes:
     return envelope.payload
 
 
-NONCE_LIFE = 3600  # seconds
-_AHEAD = 60  # seconds that the clock of another node may be ahead
-_TAG = 16  # bytes
-_HEAD = struct.Struct("!I12s")  # when it was made, in Unix seconds, and random bytes
+NONCE_LIFE = 3600
+_AHEAD = 60  # how far another node's clock may be ahead
+_TAG = 16
+_HEAD = struct.Struct("!I12s")  # creation time in Unix seconds, and random bytes
 
 
 class Nonces:
-    """The nonces that this node has accepted. Any node accepts those of every other, as they are signed.
+    """Issues anti-replay nonces, and remembers the nonces that this node has accepted.
 
-    Times are in Unix seconds.
+    Nonces are signed, so each node accepts the nonces of all other nodes. Times are in Unix seconds.
     """
 
     def __init__(self, key: bytes) -> None:
-        self._key, self._used, self._used_before, self._turned_at = key, set[str](), set[str](), 0.0
+        self._key = key
+        self._used = set[str]()
+        self._used_before = set[str]()
+        self._turned_at = 0.0
 
     def make(self, now: float) -> str:
         """Return a new nonce."""
-        head = _HEAD.pack(int(now), secrets.token_bytes(12))
-        return b64(head + self._tag(head))
+        header = _HEAD.pack(int(now), secrets.token_bytes(12))
+        return b64(header + self._tag(header))
 
     def accept(self, nonce: str, now: float) -> bool:
-        """Return whether a nonce is one of ours, fresh, and new to this node."""
+        """Return whether a nonce is authentic, unexpired and new to this node. If so, mark it as used."""
         if not self._is_ours(nonce, now):
             return False
         self._turned_at = min(self._turned_at, now)  # the clock was ahead
-        if now - self._turned_at > NONCE_LIFE:  # whatever was used before the last turn has expired
-            self._used, self._used_before, self._turned_at = set(), self._used, now
+        if now - self._turned_at > NONCE_LIFE:  # all nonces used before the last rotation have expired
+            self._used_before = self._used
+            self._used = set()
+            self._turned_at = now
         if nonce in self._used or nonce in self._used_before:
             return False
         self._used.add(nonce)
@@ -229,11 +242,11 @@ class Nonces:
     def _is_ours(self, nonce: str, now: float) -> bool:
         try:
             data = base64.b64decode(nonce + "=" * (-len(nonce) % 4), altchars=b"-_", validate=True)
-            made, _ = _HEAD.unpack(data[:-_TAG])
+            issued_at, _ = _HEAD.unpack(data[:-_TAG])
         except (ValueError, struct.error):
             return False
-        fresh = now - NONCE_LIFE < made <= now + _AHEAD
-        return fresh and hmac.compare_digest(self._tag(data[:-_TAG]), data[-_TAG:])
+        is_fresh = now - NONCE_LIFE < issued_at <= now + _AHEAD
+        return is_fresh and hmac.compare_digest(self._tag(data[:-_TAG]), data[-_TAG:])
 
     def _tag(self, head: bytes) -> bytes:
         return hmac.digest(self._key, head, "sha256")[:_TAG]

@@ -1,7 +1,7 @@
-"""Which certificate an ACME client means: clients name them by serial number (RFC 9773), or by their names.
+"""Determines which certificate an ACME client refers to, by serial number (RFC 9773) or by its names.
 
-A client has one for the same names and kind of key, which an order renews. It is known by its account. Some lose that,
-such as containers without a volume, and register anew at each start.
+A client has one certificate for each set of names and key type, which a new order renews. A client is identified by its
+account. Some clients, such as containers without a volume, lose the account and register again at each start.
 """
 
 from __future__ import annotations
@@ -36,37 +36,44 @@ from acme_manager.services.state.tables import Index
 from acme_manager.services.wiring import Services
 
 READ_TIMEOUT_SECONDS = 2.0
-_RANDOM = 16  # digits of a serial number that no two CAs give: public ones have 64 random bits at least
+_RANDOM = 16  # unique across CAs: public CAs use at least 64 random bits
 
 
 class Serials:
-    """This node's certificates, as ACME clients ask for them."""
+    """Looks up this node's certificate records by serial number, ARI certificate ID or names."""
 
     def __init__(self, state: State, read: Callable[[CertificateId], Awaitable[StoredCertificate]]) -> None:
-        self.state, self._read = state, read
+        self.state = state
+        self._read = read
         self._index = state.serials
 
     async def has(self, serial: str) -> bool:
-        """Return whether there is a record of a certificate with that serial number, in hex."""
+        """Return whether there is a record of a certificate with this serial number (in hex)."""
         return await self._index.get(serial) is not None
 
     async def find(self, certificate_id: str) -> Certificate | None:
-        """Return the record of the certificate with an identifier as in RFC 9773, whatever has replaced it there.
+        """Return the record for an ARI certificate ID (RFC 9773), even if the certificate has been renewed since.
 
-        Private CAs may count theirs: then the issuer's key tells them apart, which only storage knows.
+        Private CAs may use sequential serial numbers. Then the authority key identifier, which only storage has,
+        distinguishes the certificates.
         """
-        serial, issuer = serial_in(certificate_id), certificate_id.partition(".")[0]
-        found = await self._index.all(serial)
-        if len(found) > 1 or len(serial) < _RANDOM:
+        serial = serial_in(certificate_id)
+        authority_key_id = certificate_id.partition(".")[0]
+        matches = await self._index.all(serial)
+        if len(matches) > 1 or len(serial) < _RANDOM:
             stored = []
-            for one in found:
-                with suppress(CertificateNotFound):  # deleted a moment ago, at another node
-                    stored.append(await self._read(one.id))
-            found = [one.certificate for one in stored if id_of(one.cert).partition(".")[0] == issuer]
-        return next(reversed(found), None)
+            for match in matches:
+                with suppress(CertificateNotFound):  # just deleted on another node
+                    stored.append(await self._read(match.id))
+            matches = [
+                candidate.certificate
+                for candidate in stored
+                if id_of(candidate.cert).partition(".")[0] == authority_key_id
+            ]
+        return next(reversed(matches), None)
 
     async def find_exactly(self, certificate_id: str) -> Certificate | None:
-        """Like `find`, but always compare the authority key identifier too, unless storage is unavailable."""
+        """Like `find_by_ari_id`, but always compare the authority key identifier, unless storage is unavailable."""
         record = await self.find(certificate_id)
         if record is None:
             return None
@@ -78,47 +85,56 @@ class Serials:
         return record
 
     async def sharing(self, names: Collection[Identifier]) -> list[Certificate]:
-        """Return the certificates that have one of these names, those with the most of them first."""
-        wanted, found = {one.value for one in names}, list[tuple[int, Certificate]]()
-        async for one in self.state.certificates.each():
-            if shared := wanted & names_at_once(one.domain, one.san):
-                found.append((len(shared), one))
-        return [one for _, one in sorted(found, key=lambda it: -it[0])]
+        """Return the certificates that have any of these names, sorted by the number of matches, highest first."""
+        requested_names = {name.value for name in names}
+        matches = list[tuple[int, Certificate]]()
+        async for certificate in self.state.certificates.each():
+            shared_names = requested_names & names_at_once(certificate.domain, certificate.san)
+            if shared_names:
+                matches.append((len(shared_names), certificate))
+        return [certificate for _, certificate in sorted(matches, key=lambda match: -match[0])]
 
 
 def serial_in(certificate_id: str) -> str:
-    """Return the serial number in an identifier as in RFC 9773, in hex; empty if it can't be read."""
-    issuer, _, serial = certificate_id.partition(".")
+    """Return the serial number in an ARI certificate ID (RFC 9773) in hex, or an empty string if it is invalid."""
+    authority_key_id, _, serial = certificate_id.partition(".")
     with suppress(AcmeProblem):
-        if issuer and serial:
+        if authority_key_id and serial:
             return f"{int.from_bytes(decoded(serial, 'the serial number')):x}"
     return ""
 
 
 def authority_in(certificate_id: str) -> str:
-    """Return the authority key identifier in an identifier as in RFC 9773, in base64url without padding."""
+    """Return the authority key identifier in an ARI certificate ID (RFC 9773), in base64url without padding."""
     return certificate_id.partition(".")[0].rstrip("=")
 
 
 def has_id(leaf: str, certificate_id: str) -> bool:
-    """Return whether a PEM leaf has an identifier as in RFC 9773. Raises ValueError."""
-    own = id_of(leaf)
-    return authority_in(own) == authority_in(certificate_id) and serial_in(own) == serial_in(certificate_id)
+    """Return whether a PEM leaf has this ARI certificate ID (RFC 9773). Raises ValueError."""
+    leaf_id = id_of(leaf)
+    return authority_in(leaf_id) == authority_in(certificate_id) and serial_in(leaf_id) == serial_in(certificate_id)
 
 
 _UNSAFE = re.compile(r"[^a-z0-9.-]")
-_LONGEST = 64  # characters of a name in that of a certificate
-_DIGEST = 10  # characters after that, and a hyphen
-_HOUR = 3_600_000  # milliseconds: hosts that are set up one after the other are not one that has lost its account
+_LONGEST = 64  # characters of the domain that a certificate name starts with
+_DIGEST = 10  # characters that follow the prefix and a hyphen
+# Hosts that are set up in quick succession must not be mistaken for one host that has lost its account.
+_HOUR = 3_600_000
 
 
 class Lineage:
-    """Finds the names of certificates."""
+    """Chooses the certificate name for an ACME order: an existing certificate to renew, or a new name."""
 
     def __init__(self, serials: Serials, accounts: AcmeAccounts, fetches: Fetches, clock: Clock) -> None:
-        self.serials, self.accounts, self.fetches, self.clock = serials, accounts, fetches, clock
-        # Certificates of ACME clients by owner and names
-        self._alike = Index(serials.state.certificates, lambda it: (hash(_subject(it)),) if it.acme_account else ())
+        self.serials = serials
+        self.accounts = accounts
+        self.fetches = fetches
+        self.clock = clock
+        # The certificates of ACME clients, by owner and names.
+        self._alike = Index(
+            serials.state.certificates,
+            lambda certificate: (hash(_subject(certificate)),) if certificate.acme_account else (),
+        )
 
     async def name(
         self,
@@ -130,37 +146,50 @@ class Lineage:
         client: str,
         address: str,
     ) -> str:
-        """Return the name of the certificate that an order is for, as far as that is known without its `key`.
+        """Return the name of the certificate that an order is for. Without `key_type`, the result is provisional.
 
-        `client` is the program, `address` where it runs.
+        `client` is the client program, and `address` the client's IP address.
         """
-        wanted, state = frozenset(one.value for one in names), self.serials.state
-        order = ClientOrder(account=account.id, names=wanted, key=key, replaces=serial_in(replaces))
-        near = sorted(await self._alike.all(hash((account.owner, wanted))), key=attrgetter("key"))
-        alike = [one for one in near if one.name and _subject(one) == (account.owner, wanted)]
+        requested_names = frozenset(name.value for name in names)
+        state = self.serials.state
+        order = ClientOrder(account=account.id, names=requested_names, key=key, replaces=serial_in(replaces))
+        hash_matches = sorted(await self._alike.all(hash((account.owner, requested_names))), key=attrgetter("key"))
+        candidates = [
+            certificate
+            for certificate in hash_matches
+            if certificate.name and _subject(certificate) == (account.owner, requested_names)
+        ]
         replaced = await self.serials.find(replaces)
-        found = continued(order, alike, replaced, milliseconds(self.clock.now()))
-        if found is not None and found.name:
-            return found.name
-        others = [one for one in alike if one.acme_account != account.id]
-        if len(alike) == len(others) == 1 and await self._has_lost_account(others[0], account, client, address):
-            return others[0].name
-        start = _UNSAFE.sub("-", names[0].base)[:_LONGEST].strip(".-")
-        free = (f"{start}-{_digest(account.id, key, number, wanted)}" for number in count())
-        return next(one for one in free if state.certificates.get(CertificateId(account.owner, name=one).key) is None)
+        renewed = continued(order, candidates, replaced, milliseconds(self.clock.now()))
+        if renewed is not None and renewed.name:
+            return renewed.name
+        of_other_accounts = [certificate for certificate in candidates if certificate.acme_account != account.id]
+        if len(candidates) == len(of_other_accounts) == 1 and await self._has_lost_account(
+            of_other_accounts[0], account, client, address
+        ):
+            return of_other_accounts[0].name
+        prefix = _UNSAFE.sub("-", names[0].base)[:_LONGEST].strip(".-")
+        candidate_names = (f"{prefix}-{_digest(account.id, key, number, requested_names)}" for number in count())
+        return next(
+            name
+            for name in candidate_names
+            if state.certificates.get(CertificateId(account.owner, name=name).key) is None
+        )
 
     async def _has_lost_account(self, present: Certificate, account: AcmeAccount, client: str, address: str) -> bool:
-        """Return whether a new account is most likely of the client that has the only certificate for the same names.
+        """Return whether a new account most likely belongs to the client of the only certificate with these names.
 
-        That is so if the same program at the same address has fetched it, with the same token.
+        That is the case if the same program has fetched the certificate from the same address, with the same token.
         """
         if present.issued_at + _HOUR > account.created_at:
             return False
-        last = next((one for one in self.fetches.of(present.id) if one.by.endswith(f" {present.acme_account}")), None)
-        if last is None or (last.address, _bare(last.program)) != (address, _bare(client)):
+        last_fetch = next(
+            (fetch for fetch in self.fetches.of(present.id) if fetch.by.endswith(f" {present.acme_account}")), None
+        )
+        if last_fetch is None or (last_fetch.address, _bare(last_fetch.program)) != (address, _bare(client)):
             return False
-        before = await self.accounts.find(present.acme_account)
-        return before is not None and before.token == account.token
+        previous_account = await self.accounts.find(present.acme_account)
+        return previous_account is not None and previous_account.token == account.token
 
 
 def _subject(one: Certificate) -> tuple[str, frozenset[str]]:
@@ -168,8 +197,13 @@ def _subject(one: Certificate) -> tuple[str, frozenset[str]]:
 
 
 def _digest(account: str, key: str, number: int, names: AbstractSet[str]) -> str:
-    of = [account, *([key] if key else []), *([str(number)] if number else []), *sorted(names)]
-    return hashlib.sha256(" ".join(of).encode()).hexdigest()[:_DIGEST]
+    parts = [account]
+    if key:
+        parts.append(key)
+    if number:
+        parts.append(str(number))
+    parts.extend(sorted(names))
+    return hashlib.sha256(" ".join(parts).encode()).hexdigest()[:_DIGEST]
 
 
 def _bare(program: str) -> str:
@@ -181,29 +215,29 @@ _log = structlog.get_logger(__name__)
 
 @attrs.frozen(eq=False, repr=False)
 class Extended:
-    """Certificates whose client has got one with more names instead, without saying so, as `certbot --expand` does.
+    """Deletes certificates that their client has silently replaced with more names, as `certbot --expand` does.
 
-    Nobody renews them, so they would be reported as late, and as expired in the end. The leader removes their records
-    once they should have been renewed. Until they expire, they can be revoked.
+    No client renews these certificates, so they would be reported as overdue, and finally as expired. The leader
+    deletes their records once their renewal is due. They can still be revoked until they expire.
     """
 
     services: Services
     state: State
 
     async def forget(self) -> None:
-        """Do one run. Raises what Removal.delete raises."""
-        due = dict[tuple[str, str], list[Certificate]]()  # by account and main name
-        async for one in self.state.certificates.each():
-            if one.acme_account and self._is_due(one):
-                due.setdefault((one.acme_account, one.domain), []).append(one)
+        """Delete the superseded certificates whose renewal is due. Raises the errors of deleting a certificate."""
+        due = dict[tuple[str, str], list[Certificate]]()  # by account and primary domain
+        async for certificate in self.state.certificates.each():
+            if certificate.acme_account and self._is_due(certificate):
+                due.setdefault((certificate.acme_account, certificate.domain), []).append(certificate)
         if not due:
             return
-        gone = list[tuple[Certificate, Certificate]]()
+        superseded = list[tuple[Certificate, Certificate]]()
         async for new in self.state.certificates.each():
             if new.acme_account and not new.renewal_count:
-                alike = [due.get((new.acme_account, name), ()) for name in names_at_once(new.domain, new.san)]
-                gone += [(old, new) for old in chain(*alike) if self._takes_place_of(old, new)]
-        for old, new in gone:
+                candidate_lists = [due.get((new.acme_account, name), ()) for name in names_at_once(new.domain, new.san)]
+                superseded += [(old, new) for old in chain(*candidate_lists) if self._takes_place_of(old, new)]
+        for old, new in superseded:
             with suppress(CertificateNotFound, Outdated):
                 await self.services.removal.delete(old.id, revoke=False, versions=(old.version,))
                 _log.info(
@@ -215,19 +249,20 @@ class Extended:
                 )
 
     def _is_due(self, one: Certificate) -> bool:
-        now, life = self.services.clock.passed(), life_of(one)
+        now = self.services.clock.passed()
+        validity = life_of(one)
         plan = self.services.plans.readable_plan(one, now)
-        return life is not None and plan is not None and client_due(life, plan) <= now
+        return validity is not None and plan is not None and client_due(validity, plan) <= now
 
     def _takes_place_of(self, old: Certificate, new: Certificate) -> bool:
-        """Return whether a host has fetched a new certificate since, with more names, or of its token's new owner.
+        """Return whether the hosts of `old` have since fetched `new`, which has more names or the token's new owner.
 
-        One that was renewed before is more likely another site's: a client can have both.
+        A certificate that was renewed before more likely belongs to another site: a client can have both.
         """
         if new.issued_at <= old.issued_at or kind_of(new) != kind_of(old) or _subject(new) == _subject(old):
             return False
-        covered = names_at_once(old.domain, old.san) <= names_at_once(new.domain, new.san)
-        return covered and bool(self._hosts(new)) and set(self._hosts(old)) == set(self._hosts(new))
+        covers_old_names = names_at_once(old.domain, old.san) <= names_at_once(new.domain, new.san)
+        return covers_old_names and bool(self._hosts(new)) and set(self._hosts(old)) == set(self._hosts(new))
 
     def _hosts(self, one: Certificate) -> Sequence[tuple[str, str]]:
-        return [(it.address, it.program.partition("/")[0]) for it in self.services.fetches.of(one.id)]
+        return [(fetch.address, fetch.program.partition("/")[0]) for fetch in self.services.fetches.of(one.id)]

@@ -1,6 +1,6 @@
-"""What happens around each request of an ACME client: its signature, the leader, errors, and a new nonce.
+"""Middleware for ACME requests: signature verification, forwarding to the leader, error responses and nonces.
 
-Who sends it, and what it says, is checked before everything else (RFC 8555 section 6).
+The sender and the payload of a request are verified before anything else (RFC 8555 section 6).
 """
 
 from __future__ import annotations
@@ -40,27 +40,27 @@ from acme_manager.errors import (
 )
 from acme_manager.services.activity.fetches import program_of
 
-_MOST = 64 * 1024  # bytes of a request; the largest of a real client had 3.5 KB
+_MOST = 64 * 1024  # the largest request of a real client had 3.5 KB
 
 
 class Signed(msgspec.Struct, frozen=True, kw_only=True):
-    """A request whose signature is right. `payload` is None for a request that only reads (POST-as-GET)."""
+    """An ACME request with a valid signature. `payload` is None for a read-only request (POST-as-GET)."""
 
     url: str
-    key: str  # as jws.read_key returns it
+    key: str  # as jws.canonicalize_jwk returns it
     account: AcmeAccount | None  # None if the request has a key instead
     payload: Mapping[str, Any] | None
 
     @property
     def wanted(self) -> Mapping[str, Any]:
-        """The payload of a request that needs one. Raises AcmeProblem."""
+        """The payload, for a request that must have one. Raises AcmeProblem."""
         if self.payload is None:
             raise AcmeProblem("malformed", "the payload must be a JSON object")
         return self.payload
 
     @property
     def sender(self) -> AcmeAccount:
-        """The account of a request that needs one. Raises AcmeProblem."""
+        """The account, for a request that must be signed by an account. Raises AcmeProblem."""
         if self.account is None:
             raise AcmeProblem(
                 "malformed",
@@ -71,89 +71,93 @@ class Signed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def verify(server: AcmeServer, path: str, body: bytes, *, stored: bool = False) -> Signed:
-    """Check a request to a path. Raises AcmeProblem, also for an account that has ended, and what storage raises.
+    """Verify the URL, signature, account and nonce of a request to `path`.
 
-    Its nonce counts as used only if everything else is right. `stored`: go by the account in storage, not by our copy.
+    The nonce is consumed only if everything else is valid. With `from_storage`, use the account in storage, not this
+    node's copy. Raises AcmeProblem, also for an account that has ended, and the errors of storage.
     """
     if len(body) > _MOST:
         raise AcmeProblem("malformed", f"the request is too large: the limit is {_MOST} bytes", status=413)
-    envelope = open_envelope(from_json(body))
-    url = envelope.text("url")
+    jws = open_envelope(from_json(body))
+    url = jws.text("url")
     if not server.is_at(url, path):
-        told = (
+        message = (
             f"the request was signed for '{url}', but this server expects '{server.config.url}{path}': correct the "
             "client's directory URL, or acme_server.url on the server"
         )
-        raise AcmeProblem("unauthorized", told, status=401)
-    account = await _account(server, envelope, stored=stored)
-    key = read_key(envelope.header.get("jwk")) if account is None else account.key
+        raise AcmeProblem("unauthorized", message, status=401)
+    account = await _account(server, jws, stored=stored)
+    key = read_key(jws.header.get("jwk")) if account is None else account.key
     try:
-        text = check_signature(envelope, key)
+        payload_bytes = check_signature(jws, key)
         if account is not None:
-            server.ordering.token_of(account)  # raises if one of the two has ended
+            server.ordering.token_of(account)  # raises if the account or its token has ended
     except AcmeProblem:
         if account is None or stored:
             raise
-        return await verify(server, path, body, stored=True)  # its new key, or token, may be on its way here
-    if not (await server.master.nonces()).accept(envelope.text("nonce"), server.clock.now().timestamp()):
-        # Some clients try again only if they find these words.
+        return await verify(server, path, body, stored=True)  # this node may not have the new key or token yet
+    nonces = await server.master.nonces()
+    if not nonces.accept(jws.text("nonce"), server.clock.now().timestamp()):
+        # Some clients retry only if the detail contains these words.
         raise AcmeProblem("badNonce", "JWS has an invalid anti-replay nonce: retry with the nonce in this response")
-    return Signed(url=url, key=key, account=account, payload=read_payload(text))
+    return Signed(url=url, key=key, account=account, payload=read_payload(payload_bytes))
 
 
 def read_payload(text: bytes) -> Mapping[str, Any] | None:
-    """Return the object in a payload; None if that is empty. Raises AcmeProblem."""
+    """Return the JSON object in a payload, or None for an empty payload. Raises AcmeProblem."""
     if not text:
         return None
-    if not isinstance(payload := from_json(text), dict):
+    payload = from_json(text)
+    if not isinstance(payload, dict):
         raise AcmeProblem("malformed", "the payload must be a JSON object")
     return payload
 
 
 async def _account(server: AcmeServer, envelope: SignedMessage, *, stored: bool) -> AcmeAccount | None:
-    """Return the account that a request names; None if it has a key instead. Raises AcmeProblem."""
+    """Return the account that a request's `kid` names, or None if the request has a `jwk`. Raises AcmeProblem."""
     if ("kid" in envelope.header) == ("jwk" in envelope.header):
         raise AcmeProblem("malformed", "the protected header must have either 'kid' or 'jwk'")
     if "jwk" in envelope.header:
         return None
-    url = envelope.text("kid")  # begins otherwise in dehydrated 0.6, and if acme_server.url was another
-    found = await server.accounts.find(url.rpartition("/")[2], stored=stored)
-    if found is None:
+    # Only the ID counts: the URL starts differently in dehydrated 0.6, and after acme_server.url has changed.
+    url = envelope.text("kid")
+    account = await server.accounts.find(url.rpartition("/")[2], stored=stored)
+    if account is None:
         raise AcmeProblem(
             "accountDoesNotExist", f"the ACME account '{url}' does not exist on this server: {REGISTER_AGAIN}"
         )
-    return found
+    return account
 
 
-LEADERLESS = 20.0  # seconds to wait for a leader: some clients don't repeat a request
-_GLANCE = 0.25  # seconds between two attempts
+LEADERLESS = 20.0  # some clients don't retry a request
+_GLANCE = 0.25
 
 
 def server() -> AcmeServer:
-    """Return the ACME server. Raises NotFound if it is off."""
-    found = cast("AcmeServer | None", current_app.extensions.get(EXTENSION))
-    if found is None or not found.config.url:
+    """Return the application's ACME server. Raises NotFound if the ACME server is disabled."""
+    acme = cast("AcmeServer | None", current_app.extensions.get(EXTENSION))
+    if acme is None or not acme.config.url:
         raise NotFound("the ACME server is disabled: set acme_server.url in config.yml, and restart all nodes")
-    return found
+    return acme
 
 
 def answered(handler: Handler) -> Handler:
-    """Return errors as ACME problems, and add what every response to a client has."""
-    answering = _refusing(handler)
+    """Decorate a handler to return errors as ACME problems, and to add the headers of every ACME response."""
+    guarded_handler = _refusing(handler)
 
     @functools.wraps(handler)
-    async def answer(**arguments: Any) -> Response:
+    async def handle_request(**arguments: Any) -> Response:
         await services().start.wait()
-        response = await answering(**arguments)
+        response = await guarded_handler(**arguments)
         await _complete(response)
         return response
 
-    return answer
+    return handle_request
 
 
 def _refusing(handler: Handler) -> Handler:
     @functools.wraps(handler)
-    async def answer(**arguments: Any) -> Response:
+    async def handle_or_return_problem(**arguments: Any) -> Response:
         try:
             return await handler(**arguments)
         except ApprovalPending as pending:
@@ -172,39 +176,41 @@ def _refusing(handler: Handler) -> Handler:
                 )
             )
 
-    return answer
+    return handle_or_return_problem
 
 
 def actor_of(account: str) -> str:
-    """Return who sends the current request, for the audit log: the account, and the program that it claims to be."""
+    """Return the sender of the current request for the audit log: the account, and its self-reported program."""
     program = program_of(current_request().headers.get("User-Agent", ""))
     return f"ACME account {account}" + (f" with {program}" if program else "")
 
 
 def signed(handler: Handler) -> Handler:
-    """Check the request, and hand it to the handler as a first argument."""
+    """Decorate a handler to verify the request, and to receive the verified request as its first argument."""
 
     @functools.wraps(handler)
-    async def checked(**arguments: Any) -> Response:
-        request, acme = current_request(), server()
+    async def verify_and_handle(**arguments: Any) -> Response:
+        request = current_request()
+        acme = server()
         if request.mimetype != "application/jose+json":
             raise AcmeProblem("malformed", "the Content-Type must be application/jose+json", status=415)
-        found = await verify(acme, request.path, await request.content())
-        if found.account is not None:
-            request.owner, request.actor = found.account.owner, actor_of(found.account.id)
-            take_share(found.account.owner)
-            request.purpose = services().tokens.purpose_of(f"token {found.account.token}")
-        return await handler(found, **arguments)
+        verified = await verify(acme, request.path, await request.content())
+        if verified.account is not None:
+            request.owner = verified.account.owner
+            request.actor = actor_of(verified.account.id)
+            take_share(verified.account.owner)
+            request.purpose = services().tokens.purpose_of(f"token {verified.account.token}")
+        return await handler(verified, **arguments)
 
-    return checked
+    return verify_and_handle
 
 
 class _OlderNodes(Unavailable):
-    """The leader may be of a release without an ACME server."""
+    """Some nodes run an older release, so the leader may have no ACME server."""
 
 
 def _check_format() -> None:
-    """Raise _OlderNodes until every node reads our records; a new cluster takes a moment to find out."""
+    """Raise _ClusterNotUpgraded until all nodes can read ACME records. A new cluster needs a moment to find out."""
     if services().cluster.format() < formats.ACME_CLIENTS:
         raise _OlderNodes(
             "the ACME server is unavailable while some nodes run an older release: upgrade all nodes first", 60.0
@@ -212,35 +218,36 @@ def _check_format() -> None:
 
 
 def on_leader(handler: Handler) -> Handler:
-    """Run a handler on the leader, and wait for one if there is none: nothing here does harm when it is repeated."""
-    here = _refusing(handler)
+    """Decorate a handler to run on the leader, waiting for one if necessary. ACME handlers are safe to repeat."""
+    guarded_handler = _refusing(handler)
 
     @functools.wraps(handler)
-    async def anywhere(**arguments: Any) -> Response:
-        until = trio.current_time() + LEADERLESS
+    async def forward_to_leader(**arguments: Any) -> Response:
+        deadline = trio.current_time() + LEADERLESS
         while True:
             try:
                 _check_format()
-                return await serve_on_leader(functools.partial(here, **arguments))
-            except WrongStorage:  # that lasts until somebody corrects it
+                return await serve_on_leader(functools.partial(guarded_handler, **arguments))
+            except WrongStorage:  # persists until an administrator fixes it
                 raise
             except (NotLeader, NoQuorum, RingNotReady, StorageUnavailable, OutcomeUnknown, _OlderNodes):
-                if trio.current_time() > until or HOP in current_request().headers:
+                if trio.current_time() > deadline or HOP in current_request().headers:
                     raise
             await trio.sleep(_GLANCE)
 
-    return anywhere
+    return forward_to_leader
 
 
 def _refused(problem: AcmeProblem) -> Response:
-    request, record = current_request(), msgspec.to_builtins(Refusal.of(problem))
-    request.failure = record["detail"]
-    if problem.type == "badNonce":  # clients try again by themselves: nobody has to look that up
+    request = current_request()
+    document = msgspec.to_builtins(Refusal.of(problem))
+    request.failure = document["detail"]
+    if problem.type == "badNonce":  # clients retry automatically, so this needs no audit entry
         request.action = None
     else:
-        record["detail"] += f" (request {request.request_id})"  # which leads an administrator to our log
+        document["detail"] += f" (request {request.request_id})"  # lets an administrator find the log entry
     response = Response(
-        encode(record | problem.members) + b"\n", problem.status, content_type="application/problem+json"
+        encode(document | problem.members) + b"\n", problem.status, content_type="application/problem+json"
     )
     response.headers.extend(problem.headers)
     if problem.retry_after:
@@ -251,16 +258,17 @@ def _refused(problem: AcmeProblem) -> Response:
 async def _complete(response: Response) -> None:
     response.headers.setdefault("Cache-Control", "no-store")
     if "Replay-Nonce" in response.headers:
-        return  # another node has completed it
-    with suppress(AcmeManagerError):  # it is off, or storage has been unavailable since this node started
+        return  # another node has added the headers
+    with suppress(AcmeManagerError):  # the ACME server is disabled, or storage was unavailable since startup
         acme = server()
         if not current_request().path.endswith("/directory"):
             response.headers.add("Link", f'<{acme.url("directory")}>;rel="index"')
-        response.headers["Replay-Nonce"] = (await acme.master.nonces()).make(acme.clock.now().timestamp())
+        nonces = await acme.master.nonces()
+        response.headers["Replay-Nonce"] = nonces.make(acme.clock.now().timestamp())
 
 
 def json_answer(record: Mapping[str, Any], status: int = 200, **extra: str) -> Response:
-    """Return a JSON response; `extra` are headers, with underscores in their names."""
+    """Return a JSON response. Underscores in the names of `headers` become hyphens."""
     response = Response(encode(record) + b"\n", status, content_type="application/json")
     for name, value in extra.items():
         response.headers[name.replace("_", "-")] = value

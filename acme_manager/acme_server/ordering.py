@@ -1,6 +1,6 @@
-"""What ACME clients may order, the steps up to the order's CSR, and from there to its certificate, or an error.
+"""Validates, creates and finalizes the orders of ACME clients, and obtains their certificates.
 
-The leader runs all of it, whichever node a client has asked.
+All of this runs on the leader, whichever node the client has contacted.
 """
 
 from __future__ import annotations
@@ -56,12 +56,13 @@ from acme_manager.util.concurrency import background
 _log = structlog.get_logger(__name__)
 
 MOST_NAMES = 100
-_FACTS = 5.0  # seconds for the CA to answer
-_LIMIT = 60.0  # seconds that an order waits for a rate limit, instead of being refused
-_MOST_OPEN = 300  # orders of an account that have not ended
-_PATIENCE = 300.0  # seconds to go on while a CA or storage is unavailable: clients wait no longer
-_ABSENCE = 30.0  # seconds in which a client asks for its order again
-_SHORTEST, _LONGEST = 1.0, 15.0  # seconds between attempts
+_FACTS = 5.0
+_LIMIT = 60.0  # an order that would wait longer is rejected
+_MOST_OPEN = 300
+_PATIENCE = 300.0  # while a CA or storage is unavailable: clients wait no longer
+_ABSENCE = 30.0  # a waiting client polls its order within this time
+_SHORTEST = 1.0
+_LONGEST = 15.0
 
 
 @attrs.frozen(kw_only=True)
@@ -75,14 +76,18 @@ class _Lifetime:
 
 @attrs.frozen(eq=False, repr=False)
 class Ordering:
-    """Checks everything that can be known before an order at the CA: some clients show no reason later."""
+    """Creates and finalizes the orders of ACME clients.
+
+    Everything that can be known before ordering at the CA is checked here, because some clients display no later
+    errors.
+    """
 
     services: Services
     orders: AcmeOrders
     lineage: Lineage
 
     def rights(self, account: AcmeAccount, scope: Scope | None = None) -> Token:
-        """Return the token that an account belongs to, as it is now. Raises AcmeProblem, StorageUnavailable."""
+        """Return an account's current token, if it permits ACME and `scope`. Raises AcmeProblem, StorageUnavailable."""
         token = self.token_of(account)
         if token is None:
             raise why_without_rights(account)
@@ -100,9 +105,9 @@ class Ordering:
         return token
 
     def token_of(self, account: AcmeAccount) -> Token | None:
-        """Return the token of an account; None while it waits for approval.
+        """Return the token of an account, or None while the account is waiting for approval.
 
-        Raises AcmeProblem if the account has ended, and StorageUnavailable.
+        Raises AcmeProblem if the account or its token has ended, and StorageUnavailable.
         """
         if account.status is not AccountStatus.VALID:
             raise ended()
@@ -110,38 +115,46 @@ class Ordering:
         state.require_loaded()
         token = state.tokens.get(account.token)
         if account.token and (token is None or end_of(token.expires) <= self.services.clock.now()):
-            told = f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
-            raise AcmeProblem("unauthorized", f"{told}, then {REGISTER_AGAIN}")
+            message = (
+                f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
+            )
+            raise AcmeProblem("unauthorized", f"{message}, then {REGISTER_AGAIN}")
         return token
 
     async def create(
         self, account: AcmeAccount, issuer: str, wanted: Mapping[str, Any], *, client: str = "", address: str = ""
     ) -> AcmeOrder:
-        """Create an order for a program, the `client`, at an address. `issuer` is empty if it names none.
+        """Validate a newOrder payload, and create the order.
 
+        `client` is the client program, and `address` its IP address. `issuer` is empty if the request names none.
         Raises AcmeProblem, InvalidRequest, StorageUnavailable.
         """
-        token, names = self.rights(account, Scope.CREATE), read_identifiers(wanted.get("identifiers"))
-        account = replace(account, owner=token.username)  # which may have changed
-        profile, replaces = _text(wanted, "profile"), _text(wanted, "replaces")
+        token = self.rights(account, Scope.CREATE)
+        names = read_identifiers(wanted.get("identifiers"))
+        account = replace(account, owner=token.username)  # the token's username may have changed
+        profile = _text(wanted, "profile")
+        replaces = _text(wanted, "replaces")
         name = await self.lineage.name(account, names, replaces=replaces, client=client, address=address)
-        present = self.lineage.serials.state.certificates.get(CertificateId(token.username, name=name).key)
+        existing = self.lineage.serials.state.certificates.get(CertificateId(token.username, name=name).key)
         settings = self.services.settings
-        issuer = issuer or settings.config.acme_server.issuer or settings.issuer_for(present)
+        issuer = issuer or settings.config.acme_server.issuer or settings.issuer_for(existing)
         self._check_names(token, issuer, names)
-        underway = {OrderStatus.READY, OrderStatus.PROCESSING}
-        if sum(one.status in underway for one in self.orders.of_account(account.id)) >= _MOST_OPEN:
+        open_statuses = {OrderStatus.READY, OrderStatus.PROCESSING}
+        open_orders = [other for other in self.orders.of_account(account.id) if other.status in open_statuses]
+        if len(open_orders) >= _MOST_OPEN:
             raise AcmeProblem(
                 "rateLimited",
                 f"this account has reached the limit of {_MOST_OPEN} open orders: finalize orders or let them expire, "
                 "then try again",
                 retry_after=600,
             )
-        facts, now = await self.facts(issuer), self.services.clock.now()
+        facts = await self.facts(issuer)
+        now = self.services.clock.now()
         if facts.profiles and profile and profile not in facts.profiles:
-            known = ", ".join(sorted(facts.profiles))
+            offered_profiles = ", ".join(sorted(facts.profiles))
             raise AcmeProblem(
-                "invalidProfile", f"the CA '{issuer}' does not offer the profile '{profile}'. Choose one of: {known}"
+                "invalidProfile",
+                f"the CA '{issuer}' does not offer the profile '{profile}'. Choose one of: {offered_profiles}",
             )
         lifetime = _lifetime_of_order(wanted, settings.issuers[issuer], facts, now)
         certificate = Certificate(
@@ -149,7 +162,7 @@ class Ordering:
             name=name,
             issuer=issuer,
             domain=names[0].value,
-            san=",".join(one.value for one in names[1:]),
+            san=",".join(identifier.value for identifier in names[1:]),
             profile=profile,
             days=lifetime.days,
             acme_account=account.id,
@@ -160,7 +173,7 @@ class Ordering:
             id=secrets.token_urlsafe(16),
             account=account.id,
             issuer=issuer,
-            names=tuple(one.value for one in names),
+            names=tuple(identifier.value for identifier in names),
             certificate=certificate.id.key,
             profile=profile,
             days=lifetime.days,
@@ -174,33 +187,38 @@ class Ordering:
         return order
 
     async def finalize(self, account: AcmeAccount, order: AcmeOrder, csr: object, *, address: str = "") -> AcmeOrder:
-        """Accept the CSR for an order; the same one may come again. Raises AcmeProblem, InvalidRequest.
+        """Accept the CSR for an order; the client may repeat the same CSR. Raises AcmeProblem, InvalidRequest.
 
-        Only now it is known which certificate the order is for: another one may have come since, or have another key.
+        The order's certificate is determined only now: another certificate may have been issued since the order was
+        created, or the existing certificate may have a different key type.
         """
-        token, text = self.rights(account, Scope.CREATE), _csr_text(csr)
-        await self._check_key(text)
-        await self.check_csr(order.issuer, parse_csr(text))
-        order, content = self.orders.get(order.id) or order, content_of(text)  # it may have got another CSR meanwhile
+        token = self.rights(account, Scope.CREATE)
+        csr_text = _csr_text(csr)
+        await self._check_key(csr_text)
+        await self.check_csr(order.issuer, parse_csr(csr_text))
+        # The order may have received another CSR meanwhile.
+        order = self.orders.get(order.id) or order
+        content_hash = content_of(csr_text)
         if order.finalized_at:
-            if content != order.content:
+            if content_hash != order.content:
                 raise AcmeProblem(
                     "orderNotReady", "this order was already finalized with a different CSR: create a new order"
                 )
             return order
-        check_csr(parse_csr(text), main_name_first(order, text))
+        check_csr(parse_csr(csr_text), main_name_first(order, csr_text))
         if self.services.issuers.is_private_ca(order.issuer):
-            check_csr_for_private_ca(parse_csr(text).der, order.identifiers)
+            check_csr_for_private_ca(parse_csr(csr_text).der, order.identifiers)
         self._check_names(token, order.issuer, order.identifiers)
-        account, key = replace(account, owner=token.username), parse_csr(text).key.partition("-")[0]
+        account = replace(account, owner=token.username)
+        key_type = parse_csr(csr_text).key.partition("-")[0]
         name = await self.lineage.name(
-            account, order.identifiers, key=key, replaces=order.replaces, client=order.client, address=address
+            account, order.identifiers, key=key_type, replaces=order.replaces, client=order.client, address=address
         )
         finalized = replace(
             order,
             certificate=CertificateId(token.username, name=name).key,
-            csr=text,
-            content=content,
+            csr=csr_text,
+            content=content_hash,
             finalized_at=milliseconds(self.services.clock.now()),
         )
         self.orders.accept(finalized)
@@ -209,14 +227,14 @@ class Ordering:
     async def _check_key(self, csr: str) -> None:
         """Raise AcmeProblem or InvalidRequest for a key that no certificate may have (RFC 8555 section 11.1)."""
         self.services.certificates.check_key(csr)
-        text = text_of(read_csr(parse_csr(csr).der).public_key())
-        if text and await self.lineage.accounts.with_key(text) is not None:
+        jwk = text_of(read_csr(parse_csr(csr).der).public_key())
+        if jwk and await self.lineage.accounts.with_key(jwk) is not None:
             raise AcmeProblem(
                 "badCSR", "the CSR uses the key of an ACME account: create another key for the certificate"
             )
 
     def _authorize(self, token: Token, certificate: Certificate) -> None:
-        """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other refusal."""
+        """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other denial."""
         try:
             self.services.authorization.check(token, certificate, request_approval=True)
         except NameNotAllowed as error:
@@ -225,7 +243,7 @@ class Ordering:
             raise
 
     def _check_names(self, token: Token, issuer: str, names: Sequence[Identifier]) -> None:
-        """Report the token's own restrictions as ACME clients expect them, with a subproblem for each name."""
+        """Raise AcmeProblem if the token does not allow the issuer or names, with a subproblem for each name."""
         if not allows_issuer(token.issuers, issuer):
             allowed = listed(token.issuers)
             raise AcmeProblem(
@@ -233,24 +251,27 @@ class Ordering:
                 f"the token of this ACME account may not use the issuer '{issuer}'. Use the directory URL of an "
                 f"allowed issuer: {allowed}",
             )
-        refused = refused_names(token.domains, names)
-        if refused:
+        denied = refused_names(token.domains, names)
+        if denied:
             raise AcmeProblem(
                 "rejectedIdentifier",
-                f"the token of this ACME account may not request {listed(refused)}. Ask an administrator to extend "
+                f"the token of this ACME account may not request {listed(denied)}. Ask an administrator to extend "
                 f"its allowed names: {listed(token.domains)}",
-                subproblems=[_about(one) for one in names if one.value in refused],
+                subproblems=[_about(name) for name in names if name.value in denied],
             )
 
     async def facts(self, issuer: str) -> IssuerFacts:
-        """Return what a CA says about itself; nothing if it does not answer soon: it may be back for the order."""
+        """Return a CA's metadata, or empty metadata if it does not answer soon: it may recover for the order."""
         health = self.services.issuer_findings.get(issuer)
-        there = health is None or health.directory
-        return (await self.services.issuers.facts_of(issuer, _FACTS) if there else None) or IssuerFacts()
+        is_reachable = health is None or health.directory
+        if not is_reachable:
+            return IssuerFacts()
+        return await self.services.issuers.facts_of(issuer, _FACTS) or IssuerFacts()
 
     async def _check(self, caller: Token, wanted: Certificate, facts: IssuerFacts) -> None:
-        """Raise AcmeProblem if the CA, rate limits or CAA records say already that there would be no certificate."""
-        issuer, names = wanted.issuer, wanted.identifiers
+        """Raise AcmeProblem if the CA's health, rate limits or CAA records already rule out the certificate."""
+        issuer = wanted.issuer
+        names = wanted.identifiers
         try:
             solver = self.services.issuers.solver_for(wanted)
         except InvalidRequest as error:
@@ -258,29 +279,31 @@ class Ordering:
                 "rejectedIdentifier", f"the issuer '{issuer}' is not configured to validate these names: {error}"
             ) from error
         state = self.lineage.serials.state
-        present = state.certificates.get(wanted.id.key)
-        fetched = present is None or any(one.at >= present.issued_at for one in self.services.fetches.of(present.id))
+        existing = state.certificates.get(wanted.id.key)
+        fetched = existing is None or any(
+            fetch.at >= existing.issued_at for fetch in self.services.fetches.of(existing.id)
+        )
         try:
             self.services.client_orders.check_limits(caller, wanted, fetched=fetched)
         except RateLimited as error:
             if error.retry_after > _LIMIT:
-                told = f"this server's own order limit is reached: {error}"
-                raise AcmeProblem("rateLimited", told, retry_after=error.retry_after) from error
-        moved = present is not None and (present.moved_to or state.demands_on(present).move_to)
-        if moved or self.services.settings.issuers[issuer].fallback:
-            return  # another CA may do it
+                message = f"this server's own order limit is reached: {error}"
+                raise AcmeProblem("rateLimited", message, retry_after=error.retry_after) from error
+        changes_issuer = existing is not None and (existing.moved_to or state.demands_on(existing).move_to)
+        if changes_issuer or self.services.settings.issuers[issuer].fallback:
+            return  # another CA may issue the certificate
         await self._check_availability(issuer)
-        order = state.order_for(issuer, names, present, self.services.budgets.now())
-        seconds, reason = self.services.budgets.wait(issuer, order)
-        if seconds > _LIMIT:
+        order = state.order_for(issuer, names, existing, self.services.budgets.now())
+        wait_seconds, reason = self.services.budgets.wait(issuer, order)
+        if wait_seconds > _LIMIT:
             raise AcmeProblem(
                 "rateLimited",
                 f"the order would exceed a rate limit of the CA '{issuer}', try again later: {reason}",
-                retry_after=seconds,
+                retry_after=wait_seconds,
             )
         if facts.caa_identities and not order.renewal:
             verdicts = await judge_caa(self.services.preflight.dns.lookup, facts, names, solver.type)
-            forbidden = [f"{name}: {one.why}" for name, one in verdicts.items() if one.allowed is False]
+            forbidden = [f"{name}: {verdict.why}" for name, verdict in verdicts.items() if verdict.allowed is False]
             if forbidden:
                 raise AcmeProblem(
                     "caa",
@@ -289,22 +312,22 @@ class Ordering:
                 )
 
     async def check_csr(self, issuer: str, csr: Csr) -> None:
-        """Raise AcmeProblem for a key, a common name or a usage that the CA would refuse after all challenges."""
-        known = known_ca((await self.facts(issuer)).caa_identities)
+        """Raise AcmeProblem for a key, common name or usage that the CA would reject only after all challenges."""
+        facts = await self.facts(issuer)
+        ca_rules = known_ca(facts.caa_identities)
         if self.services.settings.issuers[issuer].fallback:
             return
-        if known.keys and csr.key not in known.keys:
-            told = (
-                f"the CA '{issuer}' does not accept keys of type {csr.key}. Use one of: {', '.join(sorted(known.keys))}"
-            )
-            raise AcmeProblem("badCSR", told)
-        if csr.has_address_as_common_name and not known.address_as_common_name:
-            told = (
+        if ca_rules.keys and csr.key not in ca_rules.keys:
+            key_types = ", ".join(sorted(ca_rules.keys))
+            message = f"the CA '{issuer}' does not accept keys of type {csr.key}. Use one of: {key_types}"
+            raise AcmeProblem("badCSR", message)
+        if csr.has_address_as_common_name and not ca_rules.address_as_common_name:
+            message = (
                 f"the CA '{issuer}' does not accept an IP address as the common name of a CSR: configure the client "
                 "to omit the common name"
             )
-            raise AcmeProblem("badCSR", told)
-        if known.client_auth is ClientAuth.REFUSED and asks_for_client_auth(csr.der):
+            raise AcmeProblem("badCSR", message)
+        if ca_rules.client_auth is ClientAuth.REFUSED and asks_for_client_auth(csr.der):
             raise AcmeProblem(
                 "badCSR",
                 f"the CA '{issuer}' does not issue client certificates: remove the extended key usage clientAuth from "
@@ -320,18 +343,19 @@ class Ordering:
             with trio.fail_after(_FACTS) as scope:
                 await self.services.issuers.get(issuer).check(scope.deadline)
         except (AcmeManagerError, trio.TooSlowError) as error:
-            told = f"the CA '{issuer}' is unavailable, try again later: {str(error) or health.error}"
-            raise AcmeProblem("serverInternal", told, status=503, retry_after=60) from error
+            message = f"the CA '{issuer}' is unavailable, try again later: {str(error) or health.error}"
+            raise AcmeProblem("serverInternal", message, status=503, retry_after=60) from error
 
 
 class Fulfilment:
-    """Gets each finalized order its certificate, or an error, for as long as this node leads.
+    """Completes each finalized order with a certificate or an error, for as long as this node is the leader.
 
-    The next leader finds what is left in the shared map.
+    The next leader finds the unfinished orders in the shared map.
     """
 
     def __init__(self, ordering: Ordering) -> None:
-        self._ordering, self._orders = ordering, ordering.orders
+        self._ordering = ordering
+        self._orders = ordering.orders
         self._client_orders = ordering.services.client_orders
         self._ended = Counter(
             f"{METRIC}_acme_server_orders",
@@ -341,36 +365,38 @@ class Fulfilment:
         )
 
     async def __call__(self) -> None:
-        """See every finalized order through. Never returns."""
+        """Process every finalized order. Never returns."""
         from_zero(self._ended, self._client_orders.issuing.base.issuers.names(), ("issued", "failed"))
-        running: set[str] = set()
+        running_ids: set[str] = set()
 
-        def look(id: str) -> None:
-            order = self._orders.get(id)
-            if order is not None and id not in running and order.status is OrderStatus.PROCESSING:
-                running.add(id)
-                nursery.start_soon(fulfil, order)
+        def start_if_processing(order_id: str) -> None:
+            order = self._orders.get(order_id)
+            if order is not None and order_id not in running_ids and order.status is OrderStatus.PROCESSING:
+                running_ids.add(order_id)
+                nursery.start_soon(process_and_untrack, order)
 
-        async def fulfil(order: AcmeOrder) -> None:
+        async def process_and_untrack(order: AcmeOrder) -> None:
             try:
                 await self._fulfil(order)
             finally:
-                running.discard(order.id)
+                running_ids.discard(order.id)
 
         async with background() as nursery:
-            with suppress(Unavailable):  # this node stops leading
+            with suppress(Unavailable):  # this node is losing the leadership
                 await self._orders.restore(self._client_orders.under_way())
-            with self._orders.followed_by(look):
+            with self._orders.followed_by(start_if_processing):
                 await trio.sleep_forever()
 
     async def _fulfil(self, order: AcmeOrder) -> None:
         try:
             stored = await self._issued(order)
-            granted = expiry_of(stored.certificate) if order.not_after else 0
-            ended = replace(order, serial=stored.certificate.serial, csr="", granted_not_after=granted)
+            granted_not_after = expiry_of(stored.certificate) if order.not_after else 0
+            finished_order = replace(
+                order, serial=stored.certificate.serial, csr="", granted_not_after=granted_not_after
+            )
         except AcmeManagerError as error:
-            ended = replace(order, error=Refusal.of(problem_of(error)), csr="")
-        except Exception:  # noqa: BLE001 a bug in one order must not end the others; its client is told
+            finished_order = replace(order, error=Refusal.of(problem_of(error)), csr="")
+        except Exception:  # noqa: BLE001 a bug in one order must not stop the others; the client gets an error
             _log.exception(
                 "order from an ACME client failed with an unexpected error; please report this as a bug",
                 order=order.id,
@@ -380,26 +406,27 @@ class Fulfilment:
                 "serverInternal",
                 "the order failed with an unexpected error: ask an administrator to check the server's log",
             )
-            ended = replace(order, error=Refusal.of(unexpected), csr="")
+            finished_order = replace(order, error=Refusal.of(unexpected), csr="")
         try:
-            self._orders.share(ended)
+            self._orders.share(finished_order)
         except Unavailable:  # the next leader finds the certificate, or tries again
             return
-        outcome = "issued" if ended.error is None else "failed"
+        outcome = "issued" if finished_order.error is None else "failed"
         self._ended.labels(order.issuer, outcome).inc()
-        if ended.error is not None:
+        if finished_order.error is not None:
             _log.info(
                 "order from an ACME client failed. Fix the cause given in the error field, then run the client again",
                 order=order.id,
                 key=order.certificate,
-                error=ended.error.detail,
+                error=finished_order.error.detail,
             )
 
     async def _issued(self, order: AcmeOrder) -> StoredCertificate:
-        """Return the order's certificate, however often that takes another attempt. Raises what the last one raised."""
-        until, csr = trio.current_time() + _PATIENCE, parse_csr(order.csr).der
+        """Obtain the order's certificate, retrying temporary errors. Raises the error of the last attempt."""
+        deadline = trio.current_time() + _PATIENCE
+        csr = parse_csr(order.csr).der
         while True:
-            wait = _SHORTEST
+            wait_seconds = _SHORTEST
             try:
                 stored = await self._attempt(order)
                 if belong_together(stored.cert, csr):
@@ -408,16 +435,16 @@ class Fulfilment:
             except (OperationInProgress, OrderUnderWay):
                 await self._end_of_other_work(order)
                 await self._check_place(order)
-                until = trio.current_time() + _PATIENCE
+                deadline = trio.current_time() + _PATIENCE
             except (RateLimited, IssuerRateLimited) as error:
-                wait = error.retry_after or _LIMIT + 1
-                if wait > _LIMIT:
+                wait_seconds = error.retry_after or _LIMIT + 1
+                if wait_seconds > _LIMIT:
                     raise
             except Unavailable as error:
-                wait = min(max(error.retry_after, _SHORTEST), _LONGEST)
-                if trio.current_time() + wait > until:
+                wait_seconds = min(max(error.retry_after, _SHORTEST), _LONGEST)
+                if trio.current_time() + wait_seconds > deadline:
                     raise
-            await trio.sleep(wait)
+            await trio.sleep(wait_seconds)
 
     async def _attempt(self, order: AcmeOrder) -> StoredCertificate:
         account = await self._ordering.lineage.accounts.find(order.account)
@@ -425,10 +452,10 @@ class Fulfilment:
             raise AcmeProblem(
                 "accountDoesNotExist", "the ACME account of this order no longer exists: register a new account"
             )
-        domain, *others = main_name_first(order, order.csr)
+        domain, *alternative_names = main_name_first(order, order.csr)
         params = CertificateParams(
             domain=domain.value,
-            san=",".join(one.value for one in others),
+            san=",".join(name.value for name in alternative_names),
             issuer=order.issuer,
             name=CertificateId.from_key(order.certificate).name,
             csr=order.csr,
@@ -447,9 +474,9 @@ class Fulfilment:
         )
 
     async def _check_place(self, order: AcmeOrder) -> None:
-        """Raise AcmeProblem if an order needs no other attempt, since its client has come back with a later one.
+        """Raise AcmeProblem if an order needs no further attempt, because its client has placed a later order.
 
-        If it still asks for this one, it is another host with the same account, which needs its own certificate.
+        A client that still polls this order is another host with the same account, which needs its own certificate.
         """
         if self._orders.is_outdated(order) and not await self._orders.is_awaited(order.id, _ABSENCE):
             raise AcmeProblem(
@@ -459,9 +486,9 @@ class Fulfilment:
             )
 
     async def _end_of_other_work(self, order: AcmeOrder) -> None:
-        """Wait for whatever is being done for an order's certificate. It reports its errors itself.
+        """Wait for the operation that is running on an order's certificate.
 
-        Raises them if nobody waits for the order any more.
+        That operation reports its own errors. They are raised here only if no client is waiting for the order.
         """
         try:
             await self._client_orders.certificates.outcome(CertificateId.from_key(order.certificate))
@@ -476,12 +503,12 @@ class Fulfilment:
 
 
 def ended() -> AcmeProblem:
-    """Return what whoever uses a deactivated account is told (RFC 8555 section 7.3.6)."""
+    """Return the ACME problem for a request with a deactivated account (RFC 8555 section 7.3.6)."""
     return AcmeProblem("unauthorized", f"this account was deactivated: {REGISTER_AGAIN}", status=401)
 
 
 def read_identifiers(wanted: object) -> Sequence[Identifier]:
-    """Read the identifiers of a new order, without duplicates. Raises AcmeProblem."""
+    """Parse the identifiers of a new order, and drop duplicates. Raises AcmeProblem."""
     if not isinstance(wanted, list) or not wanted:
         raise AcmeProblem("malformed", "'identifiers' must list the names to certify")
     if len(wanted) > MOST_NAMES:
@@ -494,26 +521,27 @@ def read_identifiers(wanted: object) -> Sequence[Identifier]:
 
 
 def _read_identifier(one: object) -> Identifier:
-    if not isinstance(one, Mapping) or not isinstance(value := one.get("value"), str):
+    value = one.get("value") if isinstance(one, Mapping) else None
+    if not isinstance(one, Mapping) or not isinstance(value, str):
         raise AcmeProblem("malformed", "an identifier must have a 'type' and a 'value'")
     if one.get("type") not in {IdentifierType.DNS, IdentifierType.IP}:
         raise AcmeProblem("unsupportedIdentifier", "identifiers must be of the type 'dns' or 'ip'")
     try:
-        found = parse_identifier(value)
+        identifier = parse_identifier(value)
     except InvalidRequest as error:
         raise AcmeProblem("rejectedIdentifier", str(error).partition(": ")[2] or str(error)) from error
-    if not _is_spelled_right(found.value):
+    if not _is_spelled_right(identifier.value):
         raise AcmeProblem(
             "rejectedIdentifier",
             f"'{value}' has a label that begins with xn-- but is not valid Punycode (RFC 5890): correct the name",
         )
-    if found.type != one["type"]:
-        raise AcmeProblem("malformed", f"the identifier '{value}' must be sent with the type '{found.type}'")
-    return found
+    if identifier.type != one["type"]:
+        raise AcmeProblem("malformed", f"the identifier '{value}' must be sent with the type '{identifier.type}'")
+    return identifier
 
 
 def _is_spelled_right(name: str) -> bool:
-    """Return whether all labels that claim to be internationalized ones are."""
+    """Return whether all labels that start with `xn--` are valid Punycode."""
     try:
         return all(label[4:].encode().decode("punycode") for label in name.split(".") if label.startswith("xn--"))
     except UnicodeError:
@@ -522,12 +550,13 @@ def _is_spelled_right(name: str) -> bool:
 
 def main_name_first(order: AcmeOrder, csr: str) -> tuple[Identifier, ...]:
     """Return an order's names with the common name of its CSR first, if it has one."""
-    common, names = parse_csr(csr).common_name.lower(), order.identifiers
-    return tuple(sorted(names, key=lambda one: one.value != common)) if common else names
+    common_name = parse_csr(csr).common_name.lower()
+    names = order.identifiers
+    return tuple(sorted(names, key=lambda name: name.value != common_name)) if common_name else names
 
 
 def _csr_text(csr: object) -> str:
-    """Return a CSR as our API takes it. Raises AcmeProblem."""
+    """Convert the base64url CSR of a finalize request to the text that the API accepts. Raises AcmeProblem."""
     der = decoded(csr, "'csr'")
     try:
         read_csr(der)
@@ -538,24 +567,24 @@ def _csr_text(csr: object) -> str:
 
 def _about(one: Identifier) -> Mapping[str, Any]:
     identifier = {"type": one.type.value, "value": one.value}
-    told = "the token of this ACME account may not request this name"
-    return {"type": f"{PREFIX}rejectedIdentifier", "detail": told, "identifier": identifier}
+    message = "the token of this ACME account may not request this name"
+    return {"type": f"{PREFIX}rejectedIdentifier", "detail": message, "identifier": identifier}
 
 
 def _requested_expiry(not_after: object, now: datetime) -> datetime | None:
-    """Return the `notAfter` of an order. None if it is missing or past: Go clients send the year 1 for none."""
+    """Return the `notAfter` of an order, or None if it is missing or past: Go clients send the year 1 for none."""
     try:
         requested = datetime.fromisoformat(str(not_after).upper())  # RFC 3339 allows a lower-case t and z
         return min(requested, now + timedelta(days=MAX_LIFETIME_DAYS)) if requested > now else None
-    except (ValueError, TypeError):  # no time, or one without a zone
+    except (ValueError, TypeError):  # not a time, or a time without a zone
         return None
 
 
 def _takes_lifetime(config: IssuerConfig, facts: IssuerFacts) -> bool:
-    """Return whether a CA accepts a lifetime. Configured lifetimes say so for an ACME CA that we don't know."""
-    known = known_ca(facts.caa_identities).takes_lifetime
-    if known is not None:
-        return known
+    """Return whether a CA accepts a requested lifetime. For an unknown ACME CA, configured lifetimes imply that."""
+    accepts_lifetime = known_ca(facts.caa_identities).takes_lifetime
+    if accepts_lifetime is not None:
+        return accepts_lifetime
     return config.type == VAULT_PKI or bool(config.default_days or config.max_days)
 
 
@@ -563,15 +592,15 @@ def _lifetime_of_order(wanted: Mapping[str, Any], config: IssuerConfig, facts: I
     requested = _requested_expiry(wanted.get("notAfter"), now)
     if requested is None or not _takes_lifetime(config, facts):
         return _Lifetime()
-    longest = now + timedelta(days=min(config.max_days or MAX_LIFETIME_DAYS, MAX_LIFETIME_DAYS))
+    latest_expiry = now + timedelta(days=min(config.max_days or MAX_LIFETIME_DAYS, MAX_LIFETIME_DAYS))
     return _Lifetime(
         days=max(1, round((requested - now) / timedelta(days=1))),
         not_after=milliseconds(requested),
-        granted_not_after=milliseconds(min(requested, longest)),
+        granted_not_after=milliseconds(min(requested, latest_expiry)),
     )
 
 
 def _text(record: Mapping[str, Any], name: str) -> str:
-    """Return an optional text; some clients send empty or null ones."""
+    """Return an optional string field, or an empty string: some clients send empty or null values."""
     value = record.get(name)
     return value if isinstance(value, str) else ""

@@ -1,4 +1,4 @@
-"""Refusals as ACME clients know them (RFC 8555 section 6.7): a type for programs, and a sentence that they show."""
+"""ACME problem documents (RFC 8555 section 6.7): an error type for programs, and a detail that clients display."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from acme_manager.errors import AcmeManagerError, Rejected
 PREFIX = "urn:ietf:params:acme:error:"
 HOW = "see /acme/manual/acme-server.md on this server"
 REGISTER_AGAIN = f"delete the ACME client's saved account and register again; {HOW}"
-_LONGEST = 300  # characters of a sentence: clients show it in one line
-_MOST = 100  # subproblems
+_LONGEST = 300  # clients display the detail in one line
+_MOST = 100
 _STATUS = {
     "caa": 403,
     "externalAccountRequired": 403,
@@ -26,17 +26,19 @@ _STATUS = {
     "serverInternal": 500,
     "unauthorized": 403,
 }
-"""The statuses of types that are not answered with 400."""
+"""The HTTP statuses of the error types that are not answered with 400."""
 
 _OF_THE_CA = {"badCSR", "caa", "dns", "invalidProfile", "rejectedIdentifier", "unsupportedIdentifier"}
-"""Types that say the same about the client's order as about ours at the CA."""
+"""Error types from the CA that mean the same for the client's order as for this server's order at the CA."""
 
 
 class AcmeProblem(Rejected):
-    """A refusal. `type` is the last part of an ACME error type; `retry_after` is in seconds, 0: not said; `members` are
-    those that its document has besides the usual ones.
+    """An error to return to an ACME client.
 
-    To callers who don't speak ACME, such as administrators, it is a request that can't be processed as it is.
+    `type` is the last part of an ACME error type. `retry_after` is in seconds; 0 means no Retry-After header. `members`
+    are additional fields of the problem document.
+
+    For callers that don't use ACME, such as administrators, this error is a rejected request.
     """
 
     def __init__(
@@ -51,13 +53,17 @@ class AcmeProblem(Rejected):
         members: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(detail)
-        self.type, self.detail, self.status = type, detail, status or _STATUS.get(type, 400)
-        self.retry_after, self.subproblems, self.headers = retry_after, tuple(subproblems), dict(headers or {})
+        self.type = type
+        self.detail = detail
+        self.status = status or _STATUS.get(type, 400)
+        self.retry_after = retry_after
+        self.subproblems = tuple(subproblems)
+        self.headers = dict(headers or {})
         self.members = dict(members or {})
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A problem as a failed order keeps it."""
+    """An ACME problem in the form that a failed order stores."""
 
     type: str
     detail: str
@@ -66,27 +72,27 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @classmethod
     def of(cls, problem: AcmeProblem) -> Refusal:
-        """Return what an order keeps of a problem."""
+        """Convert an AcmeProblem to its stored form, with limits on the detail and the subproblems."""
         return cls(
             type=PREFIX + problem.type,
             detail=plain(problem.detail),
             status=problem.status,
-            subproblems=tuple(dict(one) for one in problem.subproblems[:_MOST]),
+            subproblems=tuple(dict(subproblem) for subproblem in problem.subproblems[:_MOST]),
         )
 
     def final(self) -> AcmeProblem:
-        """Return the problem for the client that has sent the CSR: another attempt takes another order.
+        """Return the problem for the client that sent the CSR, with a status that clients don't retry.
 
-        Many clients repeat a request after a status of 500 and more, or 429.
+        Another attempt needs a new order, but many clients repeat a request after a status of 429 or 5xx.
         """
         status = self.status if self.status < 500 and self.status != 429 else 403
         return AcmeProblem(self.type.removeprefix(PREFIX), self.detail, status=status, subproblems=self.subproblems)
 
 
 def plain(text: str) -> str:
-    """Return a text in one line of ASCII, and not too long: some clients show nothing else."""
-    letters = unicodedata.normalize("NFKD", text.translate(_PUNCTUATION)).encode("ascii", "ignore").decode()
-    return shortened(" ".join(letters.split()), _LONGEST).replace("…", "...")
+    """Return a text as one line of ASCII with a limited length: some clients can't display anything else."""
+    ascii_text = unicodedata.normalize("NFKD", text.translate(_PUNCTUATION)).encode("ascii", "ignore").decode()
+    return shortened(" ".join(ascii_text.split()), _LONGEST).replace("…", "...")
 
 
 _PUNCTUATION = str.maketrans({"\u2018": "'", "\u2019": "'", "\u201c": '"', "\u201d": '"', "\u2013": "-", "\u2014": "-"})
@@ -104,25 +110,30 @@ _TYPES: Mapping[type[AcmeManagerError], tuple[str, int]] = {
     errors.Conflict: ("serverInternal", 503),
     errors.Unavailable: ("serverInternal", 503),
 }
-"""The types and statuses of our errors; the first that fits counts. Everything else is a failure of ours."""
+"""The ACME type and HTTP status of each error class. The first match wins; any other error is an internal error."""
 
 
 def problem_of(error: AcmeManagerError) -> AcmeProblem:
-    """Return one of our errors in the words of ACME."""
+    """Convert an application error to an ACME problem."""
     if isinstance(error, AcmeProblem):
         return error
-    type, status = next((found for kind, found in _TYPES.items() if isinstance(error, kind)), ("serverInternal", 500))
-    detail, problem = str(error), error.problem if isinstance(error, errors.IssuanceFailed) else None
+    matches = (entry for error_class, entry in _TYPES.items() if isinstance(error, error_class))
+    error_type, status = next(matches, ("serverInternal", 500))
+    detail = str(error)
+    ca_problem = error.problem if isinstance(error, errors.IssuanceFailed) else None
     if isinstance(error, errors.InvalidRequest) and error.where == "csr":
-        type = "badCSR"
+        error_type = "badCSR"
     if isinstance(error, errors.ChallengeFailed):
         detail = (
             "domain validation between this server and its CA failed, which an administrator of the server has to "
             f"fix: {error}"
         )
-    if problem is not None and problem.code in _OF_THE_CA:
-        type, status = problem.code, _STATUS.get(problem.code, 400)
+    if ca_problem is not None and ca_problem.code in _OF_THE_CA:
+        error_type = ca_problem.code
+        status = _STATUS.get(ca_problem.code, 400)
     retry_after = error.retry_after or (5.0 if status == 503 else 0.0)
-    said = {"type": problem.type, "detail": shortened(problem.detail, 2 * _LONGEST)} if problem else {}  # by the CA
-    subproblems = [{name: text for name, text in said.items() if text}] if problem else []
-    return AcmeProblem(type, detail, status=status, retry_after=retry_after, subproblems=subproblems)
+    subproblems = []
+    if ca_problem:
+        ca_fields = {"type": ca_problem.type, "detail": shortened(ca_problem.detail, 2 * _LONGEST)}
+        subproblems.append({name: text for name, text in ca_fields.items() if text})
+    return AcmeProblem(error_type, detail, status=status, retry_after=retry_after, subproblems=subproblems)

@@ -15,33 +15,36 @@ from acme_manager.domain.names import Identifier, parse_identifier
 from acme_manager.domain.renewal_plan import life_of
 from acme_manager.domain.times import milliseconds
 
-READY_FOR = timedelta(days=1)  # until its client finalizes it
-KEPT_FOR = timedelta(days=7)  # after that
+READY_FOR = timedelta(days=1)  # for the client to finalize an order
+KEPT_FOR = timedelta(days=7)
 
 
 class AccountStatus(enum.StrEnum):
-    """Statuses of an account (RFC 8555 section 7.1.6)."""
+    """The status of an ACME client's account (RFC 8555 section 7.1.6)."""
 
     VALID = "valid"
     DEACTIVATED = "deactivated"
 
 
 class AcmeAccount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An account: a client's key, and the token whose rights it has. `id` is the thumbprint of its first key."""
+    """An ACME client's account: its key, and the token whose permissions it has.
+
+    `id` is the thumbprint of the account's first key.
+    """
 
     id: str
-    key: str  # a JWK, as jws.read_key returns it
+    key: str  # a JWK, as jws.canonicalize_jwk returns it
     token: str = ""  # ID; empty until an administrator has approved the account
     owner: str = ""  # the token's username
     status: AccountStatus = AccountStatus.VALID
     contact: tuple[str, ...] = ()
-    client: str = ""  # its User-Agent when it registered
+    client: str = ""  # the User-Agent at registration
     created_at: int = 0  # Unix milliseconds
-    ended_at: int = 0  # when we noticed that it was deactivated or that its token is gone; 0: it has not ended
+    ended_at: int = 0  # when its deactivation or the loss of its token was noticed; 0: still active
 
 
 class OrderStatus(enum.StrEnum):
-    """Statuses of an order; ours are never `pending`, since all names that a token may have are valid."""
+    """The status of a client's order. It is never `pending`, since all names that a token allows are authorized."""
 
     READY = "ready"
     PROCESSING = "processing"
@@ -50,46 +53,48 @@ class OrderStatus(enum.StrEnum):
 
 
 class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An order. Times are Unix milliseconds, 0 if it has not happened."""
+    """An order from an ACME client. Times are Unix milliseconds, or 0 if the event has not happened."""
 
     id: str
     account: str  # ID
     issuer: str
     names: tuple[str, ...]
-    certificate: str  # the key of the certificate that it creates or renews
+    certificate: str  # the key of the certificate that the order creates or renews
     profile: str = ""
-    days: int = 0  # the lifetime that the client asks for, if the CA lets it
+    days: int = 0  # the lifetime that the client requests, if the CA allows a choice
     not_after: int = 0  # the exact expiry that the client asks for, which `days` approximates
     granted_not_after: int = 0  # that expiry within the issuer's `max_days`; once issued, the certificate's own
     replaces: str = ""  # as the client sent it (RFC 9773 section 5)
-    client: str = ""  # the program that ordered it, with its version
+    client: str = ""  # the client program, with its version
     created_at: int
     finalized_at: int = 0
-    csr: str = ""  # as in CertificateParams; only while it is processed
-    content: str = ""  # content_of its CSR
-    kept_back: bool = False  # the CA gets no CSR until a node says that it has the client; see AcmeOrders.is_lost
+    csr: str = ""  # as in CertificateParams; only while the order is processing
+    content: str = ""  # see hash_csr_content
+    # The CA gets no CSR until a node reports that the client is waiting; see AcmeOrderTable.has_lost_client.
+    kept_back: bool = False
     serial: str = ""  # of the certificate, in hex
     error: Refusal | None = None
 
     @property
     def identifiers(self) -> tuple[Identifier, ...]:
-        """Its names, in the client's order."""
+        """The order's names, in the sequence in which the client sent them."""
         return tuple(map(parse_identifier, self.names))
 
     @property
     def shows_errors(self) -> bool:
-        """Whether its client shows the error of an order, and not only those of requests."""
+        """Whether the client displays the `error` field of an order, and not only error responses."""
         return not self.client.startswith(("CertbotACMEClient/", "cert-manager"))
 
     @property
     def expires_at(self) -> int:
-        """When it is forgotten."""
-        begun, kept = (self.finalized_at, KEPT_FOR) if self.finalized_at else (self.created_at, READY_FOR)
-        return begun + int(kept.total_seconds() * 1000)
+        """When the order is deleted, in Unix milliseconds."""
+        if self.finalized_at:
+            return self.finalized_at + int(KEPT_FOR.total_seconds() * 1000)
+        return self.created_at + int(READY_FOR.total_seconds() * 1000)
 
     @property
     def status(self) -> OrderStatus:
-        """Its status. It expires by being forgotten, which a clock that is ahead for a minute does not cause."""
+        """The order's status. An order expires only by deletion, so a clock that is briefly ahead can't expire it."""
         if self.error is not None:
             return OrderStatus.INVALID
         if self.serial:
@@ -98,21 +103,21 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def order_of(certificate: Certificate, now: datetime) -> AcmeOrder:
-    """Return the order that a certificate is from, or that it is to come from: storage has no other record of it."""
-    at = certificate.issued_at or milliseconds(now)
+    """Rebuild the order that a certificate was or will be issued for: storage has no other record of the order."""
+    timestamp = certificate.issued_at or milliseconds(now)
     return AcmeOrder(
         id=certificate.acme_order,
         account=certificate.acme_account,
         issuer=certificate.issuer,
-        names=tuple(one.value for one in certificate.identifiers),
+        names=tuple(identifier.value for identifier in certificate.identifiers),
         certificate=certificate.id.key,
         profile=certificate.profile,
         days=certificate.days,
         not_after=certificate.acme_not_after,
         granted_not_after=expiry_of(certificate) if certificate.acme_not_after else 0,
         client=certificate.acme_client,
-        created_at=at,
-        finalized_at=at,
+        created_at=timestamp,
+        finalized_at=timestamp,
         csr="" if certificate.serial else certificate.csr,
         content=content_of(certificate.csr),
         serial=certificate.serial,
@@ -121,10 +126,10 @@ def order_of(certificate: Certificate, now: datetime) -> AcmeOrder:
 
 def expiry_of(certificate: Certificate) -> int:
     """Return when a certificate expires, in Unix milliseconds; 0 if it has not been issued."""
-    life = life_of(certificate)
-    return milliseconds(life.end) if life else 0
+    validity = life_of(certificate)
+    return milliseconds(validity.end) if validity else 0
 
 
 def content_of(csr: str) -> str:
-    """Return a hash of what a CSR asks for. Raises InvalidRequest."""
+    """Return a hash of the content that a CSR requests. Raises InvalidRequest."""
     return hashlib.sha256(csr_content(csr).encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""`/acme`: what ACME clients ask. Any node answers; what changes something runs on the leader."""
+"""The `/acme` routes for ACME clients. Any node answers; requests that change state run on the leader."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ from acme_manager.util.concurrency import arrives
 
 routes = Blueprint("acme", __name__, url_prefix="/acme")
 
-_AGAIN = "5"  # seconds until a client asks for its order again; some ask only five times
-_LAG = 2.0  # seconds for an order, or its certificate, to reach every node
-_GLANCE = 0.5  # seconds between two looks at who leads
-_INFO_AGAIN = "3600"  # seconds until a client asks again when to renew
+_AGAIN = "5"  # some clients poll an order only five times
+_LAG = 2.0  # for an order, or its certificate, to reach every node
+_GLANCE = 0.5
+_INFO_AGAIN = "3600"
 
 
-# --- what needs no signature -----------------------------------------------------------------------------------------
+# --- resources that need no signature --------------------------------------------------------------------------------
 
 
 @routes.post("/directory")
@@ -62,7 +62,7 @@ _INFO_AGAIN = "3600"  # seconds until a client asks again when to renew
 @answered
 @signed
 async def read_directory(_request: Signed, issuer: str = "") -> Response:
-    """Return the same to clients that sign all their requests (RFC 8555 section 6.3)."""
+    """Return the directory to clients that sign all their requests (RFC 8555 section 6.3)."""
     return await _directory(issuer)
 
 
@@ -70,19 +70,20 @@ async def read_directory(_request: Signed, issuer: str = "") -> Response:
 @routes.get("/<issuer>/directory")
 @answered
 async def directory(issuer: str = "") -> Response:
-    """Return where everything is."""
+    """Return the ACME directory, which lists the URLs of all resources."""
     return await _directory(issuer)
 
 
 async def _directory(issuer: str) -> Response:
     acme = server()
-    return json_answer(directory_of(acme, issuer, await acme.ordering.facts(_issuer(issuer))))
+    facts = await acme.ordering.facts(_issuer(issuer))
+    return json_answer(directory_of(acme, issuer, facts))
 
 
 @routes.route("/new-nonce", methods=["GET", "HEAD"])
 @answered
 async def new_nonce() -> Response:
-    """Return a nonce, which every response has."""
+    """Return an empty response. The middleware adds a nonce to every response."""
     server()
     return Response(b"", 200 if current_request().method == "HEAD" else 204)
 
@@ -99,28 +100,33 @@ async def read_nonce(_request: Signed) -> Response:
 @answered
 async def renewal_info(certificate_id: str) -> Response:
     """Return when to renew a certificate (RFC 9773)."""
-    state, now = server().serials.state, services().clock.now()
+    state = server().serials.state
+    now = services().clock.now()
     state.require_loaded()
-    serial, found = serial_in(certificate_id), None
+    serial = serial_in(certificate_id)
+    document = None
     record = await server().serials.find_exactly(certificate_id)
     if services().certificates.was_revoked_under(authority_in(certificate_id), serial):
-        found = renewal_at_once(now)
+        document = renewal_at_once(now)
     elif record is not None:
-        certificate = with_serial(record, serial)  # as it is installed, whatever has been ordered since
-        plan, known = services().plans.plan(certificate, now), state.renewal(certificate)
-        found = info_of(plan, known, state.demands_on(certificate), now)
+        certificate = with_serial(record, serial)  # the installed version, even if a newer one exists
+        plan = services().plans.plan(certificate, now)
+        renewal_state = state.renewal(certificate)
+        document = info_of(plan, renewal_state, state.demands_on(certificate), now)
     elif serial:
         return await serve_on_leader(partial(_info_of_deleted, certificate_id))
-    return _renewal_info(found)
+    return _renewal_info(document)
 
 
 async def _info_of_deleted(certificate_id: str) -> Response:
-    """Answer for a certificate that has no record: the leader knows which ones were deleted, and are still valid."""
-    now, copies = services().clock.now(), await services().removal.revocations.find(serial_in(certificate_id), ())
+    """Answer for a certificate without a record: the leader knows the deleted certificates that are still valid."""
+    now = services().clock.now()
+    copies = await services().removal.revocations.find(serial_in(certificate_id), ())
     stored = next((copy.stored for copy in copies if copy.stored and has_id(copy.stored.cert, certificate_id)), None)
     if stored is None:
         return _renewal_info(None)
-    return _renewal_info(info_of(services().plans.plan(stored.certificate, now), NOTHING_KNOWN, UNTOUCHED, now))
+    plan = services().plans.plan(stored.certificate, now)
+    return _renewal_info(info_of(plan, NOTHING_KNOWN, UNTOUCHED, now))
 
 
 def _renewal_info(found: dict[str, Any] | None) -> Response:
@@ -134,20 +140,20 @@ def _renewal_info(found: dict[str, Any] | None) -> Response:
 
 
 def _issuer(name: str) -> str:
-    found = name or server().issuer
-    if found not in services().issuers.names():
+    issuer = name or server().issuer
+    if issuer not in services().issuers.names():
         raise AcmeProblem(
             "malformed",
-            f"this server has no issuer '{found}': check the issuer name in the client's directory URL",
+            f"this server has no issuer '{issuer}': check the issuer name in the client's directory URL",
             status=404,
         )
-    return found
+    return issuer
 
 
 @routes.get('/manual/<any("acme-server.md", "acme-clients.md"):page>')
 @answered
 async def manual_for_clients(page: str) -> Response:
-    """Return a page of the manual as it is: who has only a client may know no other address of this server."""
+    """Return a manual page as plain text: the user of a client may know no other address of this server."""
     return Response(manual(f"deployment/{page}").read_bytes(), content_type="text/plain; charset=utf-8")
 
 
@@ -160,28 +166,34 @@ async def manual_for_clients(page: str) -> Response:
 @on_leader
 @signed
 async def new_account(request: Signed) -> Response:
-    """Register a client's key, or return the account that has it."""
-    acme, http = server(), current_request()
+    """Register a client's key, or return the existing account with that key."""
+    acme = server()
+    http_request = current_request()
     source = current_source()
-    account, new = await AccountActions(acme).register(request, http.headers.get("User-Agent", ""), source)
-    http.owner, http.actor = account.owner, actor_of(account.id)
-    http.audited, http.for_anybody = f"token {account.token}" if account.token else account.id, not account.token
-    http.purpose = services().tokens.purpose_of(http.audited)
-    if not new:
-        http.action = None
-    record = dict(account_record(acme, account))
-    if binding := request.wanted.get("externalAccountBinding"):  # part of this response only (RFC 8555 section 7.3.4)
-        record["externalAccountBinding"] = binding
-    return json_answer(record, 201 if new else 200, Location=acme.url("account", account.id))
+    account, created = await AccountActions(acme).register(request, http_request.headers.get("User-Agent", ""), source)
+    http_request.owner = account.owner
+    http_request.actor = actor_of(account.id)
+    http_request.audited = f"token {account.token}" if account.token else account.id
+    http_request.for_anybody = not account.token
+    http_request.purpose = services().tokens.purpose_of(http_request.audited)
+    if not created:
+        http_request.action = None
+    document = dict(account_record(acme, account))
+    binding = request.wanted.get("externalAccountBinding")
+    if binding:  # part of this response only (RFC 8555 section 7.3.4)
+        document["externalAccountBinding"] = binding
+    return json_answer(document, 201 if created else 200, Location=acme.url("account", account.id))
 
 
 @routes.post("/account/<id>")
 @recorded_as("acme_account.update")
 @answered
 async def account(id: str) -> Response:
-    """Return an account, or change it."""
+    """Return an account, or update it if the request has a payload."""
     body = await current_request().content()
-    return await (_change_account if open_envelope(from_json(body)).whole["payload"] else _read_account)(id=id)
+    has_payload = bool(open_envelope(from_json(body)).whole["payload"])
+    handler = _change_account if has_payload else _read_account
+    return await handler(id=id)
 
 
 @signed
@@ -193,8 +205,9 @@ async def _read_account(request: Signed, id: str) -> Response:
 @on_leader
 @signed
 async def _change_account(request: Signed, id: str) -> Response:
-    _account_answer(request, id)
-    return _account_answer(msgspec.structs.replace(request, account=await AccountActions(server()).change(request)), id)
+    _account_answer(request, id)  # raises if the URL belongs to another account
+    updated_account = await AccountActions(server()).change(request)
+    return _account_answer(msgspec.structs.replace(request, account=updated_account), id)
 
 
 def _account_answer(request: Signed, id: str) -> Response:
@@ -210,13 +223,13 @@ def _account_answer(request: Signed, id: str) -> Response:
 @answered
 @signed
 async def orders_of_account(request: Signed, id: str) -> Response:
-    """Return the orders of an account in the last days."""
+    """Return the URLs of an account's orders from the last few days."""
     if request.sender.id != id:
         raise AcmeProblem(
             "unauthorized",
             "this URL belongs to a different ACME account: use the URL of the account that signs the request",
         )
-    return json_answer({"orders": [server().url("order", one.id) for one in server().orders.of_account(id)]})
+    return json_answer({"orders": [server().url("order", order.id) for order in server().orders.of_account(id)]})
 
 
 @routes.post("/key-change")
@@ -225,7 +238,7 @@ async def orders_of_account(request: Signed, id: str) -> Response:
 @on_leader
 @signed
 async def change_key(request: Signed) -> Response:
-    """Give an account another key."""
+    """Replace an account's key."""
     account = await AccountActions(server()).change_key(request)
     return json_answer(account_record(server(), account), Location=server().url("account", account.id))
 
@@ -238,7 +251,7 @@ async def change_key(request: Signed) -> Response:
 @recorded_as("acme_order.create")
 @answered
 async def new_order(issuer: str = "") -> Response:
-    """Create an order. All names that its token may have are valid at once."""
+    """Create an order. All names that the account's token allows are authorized immediately."""
     return await _until_known(partial(_new_order, issuer=issuer), OrderStatus.READY)
 
 
@@ -257,7 +270,7 @@ async def _new_order(request: Signed, issuer: str) -> Response:
 @answered
 @signed
 async def order(request: Signed, id: str) -> Response:
-    """Return an order; one that is processed once it has ended, if that does not take long."""
+    """Return an order. If it is processing, wait a limited time for its result."""
     order = await _order(request, id)
     return await _ended(order, shows_errors=order.shows_errors)
 
@@ -266,7 +279,7 @@ async def order(request: Signed, id: str) -> Response:
 @recorded_as("acme_order.finalize")
 @answered
 async def finalize(id: str) -> Response:
-    """Accept an order's CSR, and return the order once it has ended, if that does not take long."""
+    """Accept an order's CSR, and return the order after waiting a limited time for its result."""
     response = await _until_known(partial(_finalize, id=id), OrderStatus.PROCESSING)
     order = await server().orders.look_up(id)
     if response.status_code != 200 or order is None or HOP in current_request().headers:
@@ -277,50 +290,56 @@ async def finalize(id: str) -> Response:
 @on_leader
 @signed
 async def _finalize(request: Signed, id: str) -> Response:
-    order, csr = await _order(request, id), request.wanted.get("csr")
+    order = await _order(request, id)
+    csr = request.wanted.get("csr")
     order = await server().ordering.finalize(request.sender, order, csr, address=current_place())
-    current_request().action = None  # its creation was recorded
+    current_request().action = None  # the order's creation was already audited
     return _order_answer(order)
 
 
 async def _until_known(write: Callable[[], Awaitable[Response]], status: OrderStatus) -> Response:
-    """Have the leader bring an order to a status, and return its response once this node knows of that, too.
+    """Have the leader move an order to `status`, and return its response once this node has that change too.
 
-    A leader may die after its response, and before any other node has the order: then the next one has to repeat it.
+    A leader may die after its response, but before any other node has the order. The next leader then has to repeat the
+    write.
     """
-    cluster, orders, until = services().cluster, server().orders, trio.current_time() + LEADERLESS
+    cluster = services().cluster
+    orders = server().orders
+    deadline = trio.current_time() + LEADERLESS
     while True:
-        leader, response = cluster.leader(), await write()
-        id = response.headers.get("Location", "").rpartition("/")[2]
-        while response.status_code < 400 and trio.current_time() < until:
-            order = await orders.look_up(id)
+        leader = cluster.leader()
+        response = await write()
+        order_id = response.headers.get("Location", "").rpartition("/")[2]
+        while response.status_code < 400 and trio.current_time() < deadline:
+            order = await orders.look_up(order_id)
             if order is not None and (order.finalized_at or status is OrderStatus.READY):
                 if status is OrderStatus.READY and cluster.leads() and HOP not in current_request().headers:
-                    with trio.move_on_after(_LAG):  # this node may die, and the client go on at another
+                    with trio.move_on_after(_LAG):  # this node may die, and the client continue at another
                         await cluster.replicated()
                 return response
             if cluster.leader() not in {leader, None}:
                 break
-            await orders.news_of(id, _GLANCE)
+            await orders.news_of(order_id, _GLANCE)
         else:
             return response
 
 
 async def _ended(order: AcmeOrder, *, shows_errors: bool) -> Response:
-    """Return an order once it has ended, or after `longest_wait`: that spares clients dozens of requests.
+    """Return an order once it is processed, or after `longest_wait`, which saves clients dozens of polls.
 
-    If it has failed, raise the reason, unless the client shows that of an order.
+    If the order has failed, raise its error, unless the client displays the `error` field of an order.
     """
-    request, began = current_request(), trio.current_time()
+    request = current_request()
+    started_at = trio.current_time()
     order = await server().orders.ended(order, server().config.longest_wait)
-    request.waited = trio.current_time() - began
+    request.waited = trio.current_time() - started_at
     if order.error is not None and not shows_errors:
         raise order.error.final()
     return _order_answer(order)
 
 
 def _order_answer(order: AcmeOrder, status: int = 200) -> Response:
-    # Clients built on Go's library look for `Location` after they have sent the CSR, too.
+    # Clients built on Go's library expect `Location` in the finalize response too.
     acme = server()
     response = json_answer(order_record(acme, order), status, Location=acme.url("order", order.id))
     if order.status is OrderStatus.PROCESSING:
@@ -329,7 +348,7 @@ def _order_answer(order: AcmeOrder, status: int = 200) -> Response:
 
 
 async def _order(request: Signed, id: str, number: int = 0) -> AcmeOrder:
-    """Return an order of the sender's, which has an authorization of that number. Raises AcmeProblem."""
+    """Return the sender's order, which must have an authorization at that index. Raises AcmeProblem."""
     order = await server().orders.find(id, _LAG if services().cluster.leader() else LEADERLESS)
     if order is None:
         raise AcmeProblem(
@@ -354,9 +373,9 @@ async def _order(request: Signed, id: str, number: int = 0) -> AcmeOrder:
 async def certificate(request: Signed, id: str) -> Response:
     """Return the certificate of an order, with its chain."""
     order = await _order(request, id)
-    if order.status is OrderStatus.READY:  # another node may have got the CSR a moment ago
+    if order.status is OrderStatus.READY:  # another node may have just received the CSR
         await server().orders.news_of(id, _LAG)
-    # Another node may have shown it as valid, and died since.
+    # Another node may have reported the order as valid, and died since.
     order = await server().orders.ended(order, LEADERLESS)
     server().ordering.rights(request.sender)
     stored = await _stored(order)
@@ -366,22 +385,23 @@ async def certificate(request: Signed, id: str) -> Response:
 
 
 async def _stored(order: AcmeOrder) -> StoredCertificate:
-    """Return what an order has yielded, also if it has been renewed since. Raises AcmeProblem."""
-    id, certificates = CertificateId.from_key(order.certificate), services().certificates
+    """Return the certificate that an order produced, even if it has been renewed since. Raises AcmeProblem."""
+    certificate_id = CertificateId.from_key(order.certificate)
+    certificates = services().certificates
     if not order.serial:
         raise AcmeProblem(
             "orderNotReady",
             "this order has no certificate: download the certificate only after the order's status is 'valid'",
         )
-    known = server().serials.state.certificates  # which an order's end may reach earlier
-    await arrives(partial(known.get, order.certificate), known.watched_by, _LAG)
+    certificate_table = server().serials.state.certificates  # may lag behind the order's result
+    await arrives(partial(certificate_table.get, order.certificate), certificate_table.watched_by, _LAG)
     with suppress(CertificateNotFound):
-        stored = await certificates.get(id)
+        stored = await certificates.get(certificate_id)
         if stored.certificate.serial == order.serial:
             return stored
-        for version in await certificates.versions(id):
+        for version in await certificates.versions(certificate_id):
             if version.serial == order.serial:
-                return await certificates.version(id, version.version)
+                return await certificates.version(certificate_id, version.version)
     raise AcmeProblem("malformed", "this certificate was revoked or deleted: create a new order", status=404)
 
 
@@ -389,19 +409,19 @@ async def _stored(order: AcmeOrder) -> StoredCertificate:
 @answered
 @signed
 async def authorization(request: Signed, order_id: str, number: int) -> Response:
-    """Return an authorization. Deactivating it has no effect: the next order would have it again."""
+    """Return an authorization. Deactivating it has no effect: the next order would be authorized again."""
     order = await _order(request, order_id, number)
-    record = dict(authorization_record(server(), order, number))
+    document = dict(authorization_record(server(), order, number))
     if request.payload and request.payload.get("status") == "deactivated":
-        record["status"] = "deactivated"
-    return json_answer(record)
+        document["status"] = "deactivated"
+    return json_answer(document)
 
 
 @routes.post("/challenge/<order_id>/<int:number>/<kind>")
 @answered
 @signed
 async def challenge(request: Signed, order_id: str, number: int, kind: str) -> Response:
-    """Return a challenge, which is valid already; some clients answer it nevertheless."""
+    """Return a challenge, which is already valid; some clients answer it nevertheless."""
     order = await _order(request, order_id, number)
     response = json_answer(challenge_record(server(), order, number, kind))
     response.headers.add("Link", f'<{server().url("authz", order_id, str(number))}>;rel="up"')
@@ -415,10 +435,10 @@ async def challenge(request: Signed, order_id: str, number: int, kind: str) -> R
 @signed
 async def revoke(request: Signed) -> Response:
     """Revoke a certificate, for an account or with the certificate's own key."""
-    http = current_request()
-    http.audited = await server().revocations.revoke(request.wanted, request.account, request.key)
+    http_request = current_request()
+    http_request.audited = await server().revocations.revoke(request.wanted, request.account, request.key)
     if request.account is None:
-        http.actor = "holder of the certificate's private key"
+        http_request.actor = "holder of the certificate's private key"
     return Response(b"", 200)
 
 
@@ -428,14 +448,16 @@ async def revoke(request: Signed) -> Response:
 @routes.route("/<path:rest>", methods=["GET", "POST", "PUT", "PATCH", "DELETE"])
 @answered
 async def nothing(rest: str) -> Response:
-    """Refuse an address or a method in the words of the protocol."""
+    """Answer an unknown URL or a wrong method with an ACME problem."""
     if has_proxy_path(current_request().path):
         abort(404)  # `/acme` may also be a proxy's path to this server
     server()
-    here = current_app.url_map.bind("").match(f"/acme/{rest}", "POST")[0]
-    if here != current_request().endpoint:
-        told = "this ACME resource only accepts signed POST requests; use POST-as-GET to read it (RFC 8555 section 6.3)"
-        raise AcmeProblem("malformed", told, status=405, headers={"Allow": "POST"})
+    post_endpoint = current_app.url_map.bind("").match(f"/acme/{rest}", "POST")[0]
+    if post_endpoint != current_request().endpoint:
+        message = (
+            "this ACME resource only accepts signed POST requests; use POST-as-GET to read it (RFC 8555 section 6.3)"
+        )
+        raise AcmeProblem("malformed", message, status=405, headers={"Allow": "POST"})
     raise AcmeProblem(
         "malformed",
         "there is no ACME resource at this URL: configure the client with the directory URL, which ends in "
@@ -444,17 +466,20 @@ async def nothing(rest: str) -> Response:
     )
 
 
-# --- the protocol's objects (RFC 8555 section 7.1): each rule here prevents that some client fails -------------------
+# --- the protocol's objects (RFC 8555 section 7.1): each rule here keeps some client from failing --------------------
 
-_SHORTEST = timedelta(minutes=1)  # window for a renewal
+_SHORTEST = timedelta(minutes=1)
 
 
 def directory_of(server: AcmeServer, issuer: str, facts: IssuerFacts) -> Mapping[str, Any]:
-    """Return the directory for an issuer; empty: for the default one. There are no terms that clients must accept."""
-    own = (issuer,) if issuer else ()
+    """Return the directory of an issuer, or of the default issuer if `issuer` is empty.
+
+    There are no terms of service that clients must accept.
+    """
+    issuer_path = (issuer,) if issuer else ()
     website = server.settings.config.ui.external_url
     meta = {
-        "externalAccountRequired": not server.config.approval,  # some clients don't even try if it is
+        "externalAccountRequired": not server.config.approval,  # if true, some clients don't even try without EAB
         "website": website,
         "caaIdentities": list(facts.caa_identities),
         "profiles": dict(facts.profiles),
@@ -462,7 +487,7 @@ def directory_of(server: AcmeServer, issuer: str, facts: IssuerFacts) -> Mapping
     return {
         "newNonce": server.url("new-nonce"),
         "newAccount": server.url("new-account"),
-        "newOrder": server.url(*own, "new-order"),
+        "newOrder": server.url(*issuer_path, "new-order"),
         "revokeCert": server.url("revoke-cert"),
         "keyChange": server.url("key-change"),
         "renewalInfo": server.url("renewal-info"),
@@ -471,72 +496,80 @@ def directory_of(server: AcmeServer, issuer: str, facts: IssuerFacts) -> Mapping
 
 
 def account_record(server: AcmeServer, one: AcmeAccount) -> Mapping[str, Any]:
-    """Return an account."""
-    orders = server.url("account", one.id, "orders")
-    return {"status": one.status.value, "contact": list(one.contact), "orders": orders}
+    """Return the ACME account object (RFC 8555 section 7.1.2)."""
+    orders_url = server.url("account", one.id, "orders")
+    return {"status": one.status.value, "contact": list(one.contact), "orders": orders_url}
 
 
 def order_record(server: AcmeServer, one: AcmeOrder) -> Mapping[str, Any]:
-    """Return an order, always whole. It has `certificate` only if that is there: some clients take it for the end."""
-    record: dict[str, Any] = {
+    """Return the complete ACME order object.
+
+    `certificate` is set only once the certificate exists, because some clients take that field as the end of the order.
+    """
+    document: dict[str, Any] = {
         "status": one.status.value,
         "expires": _instant(one.expires_at),
-        "identifiers": [_identifier(name) for name in one.identifiers],
-        "authorizations": [server.url("authz", one.id, str(number)) for number in range(len(one.names))],
+        "identifiers": [_identifier(identifier) for identifier in one.identifiers],
+        "authorizations": [server.url("authz", one.id, str(index)) for index in range(len(one.names))],
         "finalize": server.url("order", one.id, "finalize"),
     }
-    record |= {name: value for name, value in (("profile", one.profile), ("replaces", one.replaces)) if value}
+    if one.profile:
+        document["profile"] = one.profile
+    if one.replaces:
+        document["replaces"] = one.replaces
     if one.granted_not_after:
-        record["notAfter"] = _instant(one.granted_not_after)
+        document["notAfter"] = _instant(one.granted_not_after)
     if one.status is OrderStatus.VALID:
-        record["certificate"] = server.url("order", one.id, "certificate")
+        document["certificate"] = server.url("order", one.id, "certificate")
     if one.error is not None:
-        record["error"] = msgspec.to_builtins(one.error)
-    return record
+        document["error"] = msgspec.to_builtins(one.error)
+    return document
 
 
 def authorization_record(server: AcmeServer, one: AcmeOrder, number: int) -> Mapping[str, Any]:
-    """Return an authorization, which is valid from the start: the token may have that name."""
-    name = one.identifiers[number]
-    kinds: Sequence[str] = ("dns-01",) if name.wildcard else ("http-01", "dns-01", "tls-alpn-01")
-    if name.type is IdentifierType.IP:
-        kinds = ("http-01", "tls-alpn-01")  # RFC 8738 section 7
-    record: dict[str, Any] = {
+    """Return an ACME authorization object, which is valid from the start because the token allows the name."""
+    identifier = one.identifiers[number]
+    challenge_types: Sequence[str] = ("dns-01",) if identifier.wildcard else ("http-01", "dns-01", "tls-alpn-01")
+    if identifier.type is IdentifierType.IP:
+        challenge_types = ("http-01", "tls-alpn-01")  # RFC 8738 section 7
+    document: dict[str, Any] = {
         "status": OrderStatus.VALID.value,
         "expires": _instant(one.expires_at),
-        "identifier": {**_identifier(name), "value": name.base},
-        "challenges": [challenge_record(server, one, number, kind) for kind in kinds],
+        "identifier": {**_identifier(identifier), "value": identifier.base},
+        "challenges": [challenge_record(server, one, number, challenge_type) for challenge_type in challenge_types],
     }
-    return record | ({"wildcard": True} if name.wildcard else {})
+    if identifier.wildcard:
+        document["wildcard"] = True
+    return document
 
 
 def challenge_record(server: AcmeServer, one: AcmeOrder, number: int, kind: str) -> Mapping[str, Any]:
-    """Return a challenge. Nobody solves it, but some clients read all of it."""
-    seed = hashlib.sha256(f"{one.id} {number} {kind}".encode()).digest()
+    """Return an ACME challenge object. It never has to be solved, but some clients read all its fields."""
+    token_bytes = hashlib.sha256(f"{one.id} {number} {kind}".encode()).digest()
     return {
         "type": kind,
         "url": server.url("challenge", one.id, str(number), kind),
         "status": OrderStatus.VALID.value,
-        "token": b64(seed),
+        "token": b64(token_bytes),
         "validated": _instant(one.created_at),
     }
 
 
 def info_of(plan: RenewalPlan | None, state: RenewalState, asked: Demands, now: datetime) -> dict[str, Any] | None:
-    """Return when a client should renew, as RFC 9773 has it: at once if an operation wants that. None: unknown."""
+    """Return the renewal window (RFC 9773), or None if it is unknown. A bulk operation can make it immediate."""
     if asked.new_key or (asked.forced and (plan is None or plan.due <= now)):
-        record = renewal_at_once(now)
+        document = renewal_at_once(now)
     elif plan is not None:
-        record = _window(plan.start, max(plan.end, plan.start + _SHORTEST))
+        document = _window(plan.start, max(plan.end, plan.start + _SHORTEST))
     else:
         return None
     if state.ari is not None and state.ari.explanation:
-        record["explanationURL"] = state.ari.explanation
-    return record
+        document["explanationURL"] = state.ari.explanation
+    return document
 
 
 def renewal_at_once(now: datetime) -> dict[str, Any]:
-    """Return a window that has passed."""
+    """Return renewal information with a window in the past, so that the client renews immediately."""
     return _window(now - timedelta(days=1), now)
 
 

@@ -1,4 +1,4 @@
-"""The ACME server of a node: its secret, its parts, revocation, and where each of its resources is."""
+"""Assembles a node's ACME server: its master secret, EAB credentials, URLs, revocation and TLS listener."""
 
 from __future__ import annotations
 
@@ -54,40 +54,43 @@ from acme_manager.storage.records import in_time, read_or_make
 
 _log = structlog.get_logger(__name__)
 
-_KEY_ID = re.compile("[A-Za-z0-9_][A-Za-z0-9_-]*")  # some clients separate it with a colon, or take a `-` for an option
-_SIZE = 32  # bytes
-_PAUSE = 5.0  # seconds until storage is asked again
+# Some clients use a colon as a separator, or take a leading `-` for an option.
+_KEY_ID = re.compile("[A-Za-z0-9_][A-Za-z0-9_-]*")
+_SIZE = 32
+_PAUSE = 5.0
 
 
 class BindingKey(msgspec.Struct, frozen=True):
-    """What binds a client's account to a token: `kid` and `hmac_key`, in base64url, as clients want them."""
+    """The EAB credentials that bind a client's account to a token. `hmac_key` is base64url, as clients expect."""
 
     kid: str
     hmac_key: str
 
     @property
     def secret(self) -> bytes:
-        """The HMAC key itself."""
+        """The decoded HMAC key."""
         return base64.urlsafe_b64decode(self.hmac_key + "=")
 
 
 class MasterKey:
-    """The secret that all nodes share, as this node has read it once, and the keys that follow from it.
+    """Loads and caches the secret that all nodes share, and derives the nonce key and EAB credentials from it.
 
-    One of them is the ACME key of each token, which binds a client's account to it (RFC 8555 section 7.3.4). So no key
-    is stored, and every node knows them.
+    A token's EAB credentials bind a client's account to the token (RFC 8555 section 7.3.4). As they are derived, no
+    credentials are stored, and every node knows them.
 
-    To end all ACME keys that no client has used yet, destroy it in storage and restart the nodes.
+    To invalidate all EAB credentials for new registrations, destroy the secret in storage and restart the nodes.
     """
 
     def __init__(self, storage: Storage, where: str, clock: Clock) -> None:
-        self._storage, self._where, self._clock = storage, where, clock
+        self._storage = storage
+        self._where = where
+        self._clock = clock
         self._known: tuple[bytes, Nonces] | None = None
         self._turn = trio.Lock()
 
     async def run(self) -> None:
-        """Read it before the first client comes. Returns once that has succeeded."""
-        told = Told(
+        """Load the secret before the first client connects, retrying until that succeeds."""
+        failure_log = Told(
             _log,
             "the ACME server's secret could not be read from storage; ACME clients can't use this node until a retry "
             "succeeds. Check that storage is reachable and unsealed",
@@ -96,25 +99,29 @@ class MasterKey:
             try:
                 await self._get()
             except (StorageUnavailable, StorageDenied) as error:
-                told.say(error)
+                failure_log.say(error)
                 await trio.sleep(_PAUSE)
-        told.over()
+        failure_log.over()
 
     async def nonces(self) -> Nonces:
-        """Return the nonces. Raises StorageUnavailable, StorageDenied."""
-        return (await self._get())[1]
+        """Return this node's nonce manager. Raises StorageUnavailable, StorageDenied."""
+        _, nonce_manager = await self._get()
+        return nonce_manager
 
     async def key_of(self, token: Token) -> BindingKey:
-        """Return a token's ACME key. Raises InvalidRequest, StorageUnavailable, StorageDenied."""
-        return acme_key((await self._get())[0], token)
+        """Return a token's EAB credentials. Raises InvalidRequest, StorageUnavailable, StorageDenied."""
+        master_secret, _ = await self._get()
+        return acme_key(master_secret, token)
 
     async def _get(self) -> tuple[bytes, Nonces]:
         if self._known is None:
             async with self._turn:
                 if self._known is None:
                     with in_time():
-                        master = await read_or_make(self._storage, self._where, self._clock, read=_usable, make=_new)
-                    self._known = master, Nonces(derive(master, "nonces"))
+                        master_secret = await read_or_make(
+                            self._storage, self._where, self._clock, read=_usable, make=_new
+                        )
+                    self._known = master_secret, Nonces(derive(master_secret, "nonces"))
         return self._known
 
 
@@ -128,45 +135,47 @@ def _usable(text: str) -> bytes:
 
 
 def derive(master: bytes, purpose: str) -> bytes:
-    """Return the key for a purpose."""
+    """Derive the key for a purpose from the master secret, with HKDF."""
     return HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=purpose.encode()).derive(master)
 
 
 def acme_key(master: bytes, token: Token) -> BindingKey:
-    """Return a token's ACME key. It ends when the token gets a new secret. Raises InvalidRequest.
+    """Derive a token's EAB credentials, which change when the token gets a new secret. Raises InvalidRequest.
 
-    A token for all names has none: each of its holders could get a certificate for any name of the house.
+    A token without a list of allowed names has none: each holder could get a certificate for any of the organization's
+    names.
     """
     if not token.domains:
-        told = "ask an administrator to create such a token on the Tokens page"
+        advice = "ask an administrator to create such a token on the Tokens page"
         raise InvalidRequest(
-            f"EAB credentials need an API token with a list of allowed names (the token's 'domains' field): {told}",
+            f"EAB credentials need an API token with a list of allowed names (the token's 'domains' field): {advice}",
             "domains",
         )
     if not _KEY_ID.fullmatch(token.id):
         raise InvalidRequest(
             "this token's ID has characters that ACME clients can't use as an EAB key ID: create a new token", "id"
         )
-    for number in count():
-        key = derive(master, f"eab {token.id} {token.token_hash} {number}")
-        text = b64(key)
-        if not text.startswith("-"):  # certbot would take it for an option
-            return BindingKey(token.id, text)
+    for attempt in count():
+        key = derive(master, f"eab {token.id} {token.token_hash} {attempt}")
+        hmac_key = b64(key)
+        if not hmac_key.startswith("-"):  # certbot would take the key for an option
+            return BindingKey(token.id, hmac_key)
     raise AssertionError
 
 
-EXTENSION = "acme_manager_acme_server"  # what an application calls it
+EXTENSION = "acme_manager_acme_server"  # in the Quart application's `extensions`
 _PORTS = {"https": 443, "http": 80}
-_PATIENCE = 10.0  # seconds that a connection waits for the first certificate
-_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"  # of TLS 1.2: HTTP/2 prohibits the others (RFC 9113 appendix A)
-_UPKEEP_INTERVAL = 3600.0  # seconds
+_PATIENCE = 10.0  # how long a connection waits for the listener's certificate
+_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"  # HTTP/2 prohibits the others (RFC 9113 appendix A)
+_UPKEEP_INTERVAL = 3600.0
 
 
 class AcmeServer:
-    """The parts of the ACME server, as its routes need them, on top of a node's services. Starts nothing."""
+    """Holds the components that the ACME routes need, built on a node's services. Starts no tasks."""
 
     def __init__(self, services: Services, state: State, storage: Storage, clients: AcmeClientRegistry) -> None:
-        prefix, self.clock = services.settings.vault.certificate_prefix, services.clock
+        prefix = services.settings.vault.certificate_prefix
+        self.clock = services.clock
         self.settings = services.settings
         self.master = MasterKey(storage, keys.ACME_SERVER_KEY.at(prefix), self.clock)
         self.accounts = clients.accounts
@@ -180,12 +189,15 @@ class AcmeServer:
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Follow the shared map while the block runs."""
+        """Keep the accounts and orders up to date from the shared map while the block runs."""
         with self.accounts.following(), self.orders.following():
             yield
 
     async def tidy(self) -> None:
-        """As the leader, forget what is over. Raises what AcmeAccounts.tidy and Removal.delete raise."""
+        """Remove expired orders, superseded certificates and ended accounts. Runs on the leader.
+
+        Raises the errors of AcmeClientAccountStore.clean_up_accounts, and of deleting a certificate.
+        """
         self.orders.forget_old()
         await self.extended.forget()
         await self.accounts.tidy()
@@ -197,17 +209,17 @@ class AcmeServer:
 
     @property
     def issuer(self) -> str:
-        """The issuer of new clients that name none."""
+        """The issuer for new clients whose directory URL names no issuer."""
         return self.config.issuer or self.settings.issuer_for(None)
 
     def url(self, *path: str) -> str:
-        """Return the URL of a resource. It never depends on what a client or proxy sends."""
+        """Return the URL of a resource. The URL never depends on headers from a client or proxy."""
         return f"{self.config.url}/acme/{quote('/'.join(path))}"
 
     def is_at(self, url: str, path: str) -> bool:
-        """Return whether a URL is that of a path here, however its host and port are written."""
-        own = self.config.url + quote(path)
-        return url == own or _place(url) == _place(own)
+        """Return whether a URL refers to `path` on this server, however its host and port are spelled."""
+        expected_url = self.config.url + quote(path)
+        return url == expected_url or _place(url) == _place(expected_url)
 
 
 def _place(url: str) -> tuple[object, ...]:
@@ -224,18 +236,19 @@ _MOST = 20  # certificates with the same names whose earlier versions are read
 
 @attrs.frozen(eq=False, repr=False)
 class AcmeRevocations:
-    """Revokes certificates that this server has issued (RFC 8555 section 7.6), with an account or a certificate's key.
+    """Revokes certificates that this server has issued (RFC 8555 section 7.6). Runs on the leader.
 
-    The leader runs it.
+    A request is authorized by an account or by the certificate's own key.
     """
 
     services: Services
     acme: AcmeServer
 
     async def revoke(self, wanted: Mapping[str, Any], account: AcmeAccount | None, key: str) -> str:
-        """Revoke a certificate, and no other, for an account or, without one, for whoever has its key.
+        """Revoke exactly the certificate in the payload, for an account or for the holder of its private key.
 
-        Return the name here of what it is a version of. Raises AcmeProblem, and what Removal.revoke_one raises.
+        Return the key of the certificate record that it is a version of. Raises AcmeProblem, and the errors of revoking
+        a certificate version.
         """
         reason = _reason(wanted.get("reason"))
         try:
@@ -248,24 +261,24 @@ class AcmeRevocations:
                 "the revocation request must be signed with the certificate's private key, or with an ACME account "
                 "('kid')",
             )
-        found = await self._find(leaf) or await self._forgotten(leaf, account)
-        if found is None or found.stored is None:
-            told = (
+        version = await self._find(leaf) or await self._forgotten(leaf, account)
+        if version is None or version.stored is None:
+            message = (
                 "this server did not issue the certificate, or no longer has a record of it: revoke it directly at "
                 "the issuing CA"
             )
-            raise AcmeProblem("malformed", told, status=404)
+            raise AcmeProblem("malformed", message, status=404)
         if account is not None:
-            self._check_account(account, found.stored.certificate)
+            self._check_account(account, version.stored.certificate)
         has_expired = leaf.not_valid_after_utc <= self.acme.clock.now()
-        key_known = account is None or reason is Reason.keyCompromise
-        was_valid = await self.services.removal.revoke_one(found, reason, key_known=key_known)
-        if not (was_valid or has_expired):  # only the CA can tell: whoever reads this looks no further
+        key_exposed = account is None or reason is Reason.keyCompromise
+        was_valid = await self.services.removal.revoke_one(version, reason, key_known=key_exposed)
+        if not (was_valid or has_expired):  # trust only the CA here: a user who reads this error stops checking
             raise AcmeProblem("alreadyRevoked", "this certificate is already revoked")
-        return found.stored.certificate.id.key
+        return version.stored.certificate.id.key
 
     def _check_account(self, account: AcmeAccount, certificate: Certificate) -> None:
-        """Raise AcmeProblem unless an account may revoke a certificate: its own, or as its token may delete it."""
+        """Raise AcmeProblem unless the account ordered the certificate, or its token may delete the certificate."""
         token = self.acme.ordering.rights(account)
         if certificate.acme_account == account.id:
             return
@@ -277,27 +290,30 @@ class AcmeRevocations:
             )
 
     async def _find(self, leaf: x509.Certificate) -> ReadVersion | None:
-        """Return a certificate as we have it, whatever has replaced it since."""
+        """Return the stored version that contains a leaf, even if a newer version has replaced it."""
         serial = f"{leaf.serial_number:x}"
-        present, order = await self.acme.serials.find(certificate_id(_pem(leaf))), self.acme.orders.with_serial(serial)
-        if present is not None:
-            places = [present.id]
+        record = await self.acme.serials.find(certificate_id(_pem(leaf)))
+        order = self.acme.orders.with_serial(serial)
+        if record is not None:
+            candidate_ids = [record.id]
         elif order is not None:
-            places = [CertificateId.from_key(order.certificate)]
-        else:  # a record that an earlier release has written last does not say what else exists
-            places = [one.id for one in (await self.acme.serials.sharing(_names_in(leaf)))[:_MOST]]
-        found = await self.services.removal.revocations.find(serial, places)
-        return next((one for one in found if one.stored is not None and _is(one.stored, leaf)), None)
+            candidate_ids = [CertificateId.from_key(order.certificate)]
+        else:  # a record last written by an earlier release does not list its other versions
+            overlapping = await self.acme.serials.sharing(_names_in(leaf))
+            candidate_ids = [certificate.id for certificate in overlapping[:_MOST]]
+        versions = await self.services.removal.revocations.find(serial, candidate_ids)
+        return next((version for version in versions if version.stored is not None and _is(version.stored, leaf)), None)
 
     async def _forgotten(self, leaf: x509.Certificate, account: AcmeAccount | None) -> ReadVersion | None:
-        """Return an account's certificate that storage no longer has, as long as its order is known."""
+        """Return a version for an account's certificate that storage no longer has, while its order still exists."""
         serial = f"{leaf.serial_number:x}"
         order = self.acme.orders.with_serial(serial)
-        if order is None or account is None:  # we can't tell whether its key is that of the certificate
+        if order is None or account is None:  # without an account, the leaf's key can't be trusted
             return None
-        if await self.acme.serials.has(serial):  # then it was made to look like the one that storage has
+        if await self.acme.serials.has(serial):  # the leaf is a forgery with the serial of a stored certificate
             return None
-        now, stored = self.acme.clock.now(), StoredCertificate(certificate=_of(order), cert=_pem(leaf))
+        now = self.acme.clock.now()
+        stored = StoredCertificate(certificate=_of(order), cert=_pem(leaf))
         return ReadVersion(
             facts=facts_of(CertificateVersion(version=0, created=now, deleted=True, destroyed=True), stored, now),
             stored=stored,
@@ -305,10 +321,11 @@ class AcmeRevocations:
 
 
 def _of(order: AcmeOrder) -> Certificate:
-    names, id = [one.value for one in order.identifiers], CertificateId.from_key(order.certificate)
+    names = [identifier.value for identifier in order.identifiers]
+    record_id = CertificateId.from_key(order.certificate)
     return Certificate(
-        owner=id.owner,
-        name=id.name,
+        owner=record_id.owner,
+        name=record_id.name,
         issuer=order.issuer,
         domain=names[0],
         san=",".join(names[1:]),
@@ -328,7 +345,7 @@ def _pem(leaf: x509.Certificate) -> str:
 def _names_in(leaf: x509.Certificate) -> Sequence[Identifier]:
     try:
         return describe(_pem(leaf)).names
-    except (ValueError, AcmeManagerError):  # whatever it is, it is not from here
+    except (ValueError, AcmeManagerError):  # an unparsable certificate was not issued here
         return ()
 
 
@@ -336,15 +353,15 @@ def _reason(code: object) -> Reason | None:
     if code is None:
         return None
     if isinstance(code, bool) or not isinstance(code, int) or code not in _CODES:
-        known = ", ".join(str(int(one)) for one in sorted(_CODES))
+        allowed_codes = ", ".join(str(int(reason)) for reason in sorted(_CODES))
         raise AcmeProblem(
-            "badRevocationReason", f"the revocation 'reason' must be one of these codes (RFC 5280): {known}"
+            "badRevocationReason", f"the revocation 'reason' must be one of these codes (RFC 5280): {allowed_codes}"
         )
     return Reason(code)
 
 
 class Endpoint:
-    """The listener of the ACME server, and its TLS certificate, as new connections use it."""
+    """Provides the ACME server's listener, and keeps the TLS certificate for new connections up to date."""
 
     def __init__(self, server: AcmeServer, state: State, certificates: Certificates) -> None:
         self._server = server
@@ -360,28 +377,28 @@ class Endpoint:
         )
 
     async def context(self) -> ssl.SSLContext | None:
-        """Return what a connection uses; None if there is no certificate yet."""
+        """Return the TLS context for a new connection, or None if there is still no certificate after a timeout."""
         with trio.move_on_after(_PATIENCE):
             await self._there.wait()
         return self._context
 
     def door(self, app: ASGIFramework) -> Door:
-        """Return the listener for ACME clients, which shows them nothing else of the application."""
+        """Return the listener for ACME clients, which exposes only the `/acme/` routes of the application."""
 
-        async def only_acme(scope: Any, receive: Any, send: Any, *others: Any) -> None:
+        async def serve_only_acme_routes(scope: Any, receive: Any, send: Any, *extra_args: Any) -> None:
             if scope["type"] == "http" and not scope["path"].startswith("/acme/"):
-                scope = {**scope, "path": "/acme/", "raw_path": b"/acme/"}  # where nothing is
-            await app(scope, receive, send, *others)
+                scope = {**scope, "path": "/acme/", "raw_path": b"/acme/"}  # a path without a resource
+            await app(scope, receive, send, *extra_args)
 
         return Door(
             setting="acme_server.listen_address",
             address=self._server.config.listen_address,
-            app=only_acme,
+            app=serve_only_acme_routes,
             context=self.context,
         )
 
     def _wanted(self) -> CertificateParams:
-        """Return what to order: another host in the URL has a certificate of its own."""
+        """Return the certificate to order. If the host in the URL changes, it gets a separate certificate."""
         config = self._server.config
         issuer = config.certificate_issuer or config.issuer
         return CertificateParams(domain=config.host, issuer=issuer, name=name_for(config.host))
@@ -399,14 +416,15 @@ def _context(stored: StoredCertificate) -> ssl.SSLContext:
 
 
 def make_acme_server(base: Base, services: Services, clients: AcmeClientRegistry) -> tuple[AcmeServer, Endpoint | None]:
-    """Make it on top of a node's services, with its listener unless it is off, and say what it does by itself."""
-    acme, duties = AcmeServer(services, base.state, base.storage, clients), base.duties
-    duties.follow(acme.following)
-    # In this order: of the last, there may be too many for one record.
-    duties.kept += (PENDING, *RevokedSerials.KEPT)
+    """Create the ACME server and, unless it is disabled, its listener. Register their background tasks."""
+    acme = AcmeServer(services, base.state, base.storage, clients)
+    tasks = base.duties
+    tasks.follow(acme.following)
+    # The order matters: the last kind of entries may be too many for one record.
+    tasks.kept += (PENDING, *RevokedSerials.KEPT)
     if not acme.config.url:
         return acme, None
-    duties.always.run(duties.once_loaded(acme.master.run))
-    duties.leading.run(acme.fulfilment)
-    duties.leading.every(_UPKEEP_INTERVAL, "ACME clients", acme.tidy)
+    tasks.always.run(tasks.once_loaded(acme.master.run))
+    tasks.leading.run(acme.fulfilment)
+    tasks.leading.every(_UPKEEP_INTERVAL, "ACME clients", acme.tidy)
     return acme, Endpoint(acme, base.state, services.certificates)

@@ -1,4 +1,4 @@
-"""The record of an account, and its places: storage, for all nodes, and a copy in the Go program's files."""
+"""Persists an issuer's ACME accounts: in storage for all nodes, and as a local copy in the Go program's format."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ def new_key() -> str:
 
 @attrs.frozen
 class Registration:
-    """What the CA has registered: the contact that we sent, the account's URL, and the account as the CA describes it.
+    """An account's registration at a CA: the contact that was sent, the account URL and the CA's account object.
 
-    The configured contact is compared with the one that we sent, not with the CA's response: many CAs don't return
-    contacts.
+    The configured contact is compared with the contact that was sent, not with the CA's response, because many CAs
+    don't return contacts.
     """
 
     email: str
@@ -43,28 +43,26 @@ class Registration:
 
     @classmethod
     def from_document(cls, document: Any) -> Registration | None:
-        """Read the Go program's `account.json`. Return None if it is invalid: the CA can be asked instead."""
+        """Parse the Go program's `account.json`. Return None if it is invalid: the CA can be asked instead."""
         try:
-            email, url, body = (
-                document.get("email") or "",
-                document["registration"]["uri"],
-                document["registration"].get("body") or {},
-            )
+            email = document.get("email") or ""
+            url = document["registration"]["uri"]
+            body = document["registration"].get("body") or {}
         except (KeyError, TypeError, AttributeError):
             return None
-        sound = isinstance(email, str) and isinstance(url, str) and url and isinstance(body, Mapping)
-        return cls(email, url, body) if sound else None
+        is_valid = isinstance(email, str) and isinstance(url, str) and url and isinstance(body, Mapping)
+        return cls(email, url, body) if is_valid else None
 
     def to_document(self) -> dict[str, Any]:
-        """Return it in the format of the Go program's `account.json`."""
-        kept = {name: self.body[name] for name in _KEPT if self.body.get(name)}
-        return {"email": self.email, "registration": {"body": kept, "uri": self.url}}
+        """Return the registration in the format of the Go program's `account.json`."""
+        persisted_fields = {name: self.body[name] for name in _KEPT if self.body.get(name)}
+        return {"email": self.email, "registration": {"body": persisted_fields, "uri": self.url}}
 
 
 class AccountOrigin(msgspec.Struct, frozen=True):
-    """What an account is for: the CA with this directory, and the binding with this `kid`.
+    """Identifies the CA (by directory URL) and the EAB credentials (by `kid`) that an account belongs to.
 
-    Empty and None: not known. An empty `kid`: the account has no binding.
+    An empty `directory` and a `kid` of None mean unknown. An empty `kid` means that the account has no binding.
     """
 
     directory: str = ""
@@ -73,43 +71,48 @@ class AccountOrigin(msgspec.Struct, frozen=True):
 
 @attrs.frozen(kw_only=True)
 class AccountRecord:
-    """An account: its key as the original PEM (PKCS#1, PKCS#8 or SEC1), and its registration, if any.
+    """A stored account: its key as the original PEM (PKCS#1, PKCS#8 or SEC1), and its registration, if any.
 
-    `next_key` is the key of a rollover in progress: it is going to replace `key`, or already has at the CA.
+    `next_key` is the key of a rollover in progress, which will replace `key` or has already replaced it at the CA.
     """
 
     key: str = attrs.field(repr=False)
     next_key: str = attrs.field(default="", repr=False)
     registration: Registration | None = None
     origin: AccountOrigin = attrs.field(default=AccountOrigin(), eq=False)
-    created_at: int = attrs.field(default=0, eq=False)  # when the CA registered it, in Unix milliseconds; 0: not known
+    created_at: int = attrs.field(default=0, eq=False)  # time of registration, in Unix milliseconds; 0: unknown
 
     def holds(self, key: AccountKey) -> bool:
-        """Return whether this is the account's key. Raises ValueError."""
+        """Return whether `key` is the account's current key. Raises ValueError."""
         return AccountKey.of_pem(self.key) == key
 
     def same_account(self, other: AccountRecord) -> bool:
-        """Return whether both are the same account, even if one has the key from before a rollover."""
-        ours, theirs = self.registration, other.registration
-        return (ours is not None and theirs is not None and ours.url == theirs.url) or self.key == other.key
+        """Return whether both records are the same account, even if one has the key from before a rollover."""
+        registration = self.registration
+        other_registration = other.registration
+        if registration is not None and other_registration is not None and registration.url == other_registration.url:
+            return True
+        return self.key == other.key
 
     def adopted(self, next_key: str) -> AccountRecord:
-        """Return the record with `next_key` as its key; unchanged if that is no longer its next key."""
+        """Return the record with `next_key` as its key; unchanged if the record's next key has changed meanwhile."""
         return attrs.evolve(self, key=next_key, next_key="") if next_key == self.next_key else self
 
     def without(self, next_key: str) -> AccountRecord:
-        """Return the record without that next key; unchanged if it has another or none."""
+        """Return the record without `next_key`; unchanged if the record has a different next key or none."""
         return attrs.evolve(self, next_key="") if next_key == self.next_key else self
 
 
 def record_from_json(value: Mapping[str, Any]) -> AccountRecord:
-    """Read an account. Raises ValueError."""
-    key, next_key = value.get("private_key"), value.get("next_private_key") or ""
+    """Parse one stored account. Raises ValueError."""
+    key = value.get("private_key")
+    next_key = value.get("next_private_key") or ""
     if not isinstance(key, str) or not isinstance(next_key, str):
         raise ValueError("'private_key' is missing")
     for pem in filter(None, (key, next_key)):
         AccountKey.of_pem(pem)
-    directory, kid = value.get("directory") or "", value.get("kid")
+    directory = value.get("directory") or ""
+    kid = value.get("kid")
     return AccountRecord(
         key=key,
         next_key=next_key,
@@ -120,15 +123,15 @@ def record_from_json(value: Mapping[str, Any]) -> AccountRecord:
 
 
 def records_from_json(value: Mapping[str, Any]) -> Sequence[AccountRecord]:
-    """Read a secret: all accounts of an issuer, that of the last change first. Raises ValueError."""
+    """Parse the secret with all accounts of an issuer, the most recently changed first. Raises ValueError."""
     others = value.get("others") or []
-    if not isinstance(others, list) or not all(isinstance(one, Mapping) for one in others):
+    if not isinstance(others, list) or not all(isinstance(entry, Mapping) for entry in others):
         raise ValueError("'others' is not a list of accounts")
-    return [record_from_json(one) for one in (value, *others)]
+    return [record_from_json(entry) for entry in (value, *others)]
 
 
 def record_to_json(record: AccountRecord, *, origin: bool = False) -> dict[str, Any]:
-    """Return an account as it is stored, with what it is for if `origin` is set."""
+    """Return an account in its stored form, with its origin and creation time if `include_origin` is set."""
     value: dict[str, Any] = {"private_key": record.key}
     if record.next_key:
         value["next_private_key"] = record.next_key
@@ -144,71 +147,84 @@ def record_to_json(record: AccountRecord, *, origin: bool = False) -> dict[str, 
 
 
 def records_to_json(records: Sequence[AccountRecord], *, origins: bool) -> dict[str, Any]:
-    """Return the secret to store. Without `origins`, it is one that older nodes keep whole: the first account."""
+    """Return the secret to store for an issuer's accounts.
+
+    Without `include_origins`, the secret has only the first account, which older nodes can rewrite without loss.
+    """
     first, *others = records
     value = {"owner": RECORD_OWNER, **record_to_json(first, origin=origins)}
     if origins and others:
-        value["others"] = [record_to_json(one, origin=True) for one in others]
+        value["others"] = [record_to_json(record, origin=True) for record in others]
     return value
 
 
 def index_of(records: Sequence[AccountRecord], wanted: AccountOrigin) -> int | None:
-    """Return which record is that of an issuer with this configuration, or None if it has none of its own yet."""
-    for number, one in enumerate(records):
-        bound = bool(wanted.kid) and one.registration is not None and one.origin.kid not in {None, wanted.kid}
-        if one.origin.directory in {"", wanted.directory} and not bound:
-            return number
+    """Return the index of the record for this CA and these EAB credentials, or None if there is none yet."""
+    for index, record in enumerate(records):
+        has_other_binding = (
+            bool(wanted.kid) and record.registration is not None and record.origin.kid not in {None, wanted.kid}
+        )
+        if record.origin.directory in {"", wanted.directory} and not has_other_binding:
+            return index
     return None
 
 
 def chosen(records: Sequence[AccountRecord], wanted: AccountOrigin) -> AccountRecord | None:
-    """Return the account that an issuer with this configuration uses, or None if it needs another key.
+    """Return the account to use for this CA and these EAB credentials, or None if a new key is needed.
 
-    At a CA that is new to us, the keys from before are good too: it may be the same CA under another name, which finds
-    the account by its key (RFC 8555 section 7.3.1). But an account is bound for good: another `kid` needs another key.
+    At a new CA, existing keys are reused: it may be the same CA under another name, which finds the account by its key
+    (RFC 8555 section 7.3.1). But a binding is permanent, so a different `kid` needs a different key.
     """
     index = index_of(records, wanted)
     if index is not None:
         return _used_at(wanted.directory, records[index])
-    bound = {
-        one.key
-        for one in records
-        if wanted.kid and (one.origin.directory == wanted.directory or one.origin.kid not in {None, "", wanted.kid})
+    bound_keys = {
+        record.key
+        for record in records
+        if wanted.kid
+        and (record.origin.directory == wanted.directory or record.origin.kid not in {None, "", wanted.kid})
     }
-    key = next((one.key for one in records if one.key not in bound), None)
+    key = next((record.key for record in records if record.key not in bound_keys), None)
     return None if key is None else AccountRecord(key=key)
 
 
 def new_ca_since(records: Sequence[AccountRecord], directory: str) -> int:
-    """Return when an issuer began to use a CA instead of another, in Unix milliseconds; 0 if it did not.
+    """Return when an issuer switched to this CA from another, in Unix milliseconds, or 0 if it did not.
 
-    A CA that already knew our account is the same as before, under another name.
+    A CA that already knew the account counts as the previous CA under another name.
     """
-    here = [one.created_at for one in records if one.origin.directory == directory]
-    return min(here, default=0) if len(here) < len(records) else 0
+    creation_times = [record.created_at for record in records if record.origin.directory == directory]
+    return min(creation_times, default=0) if len(creation_times) < len(records) else 0
 
 
 def _used_at(directory: str, record: AccountRecord) -> AccountRecord:
-    """Return the record, without a registration that may be another CA's: of older records, only its URL tells."""
-    found = record.registration
-    if found is None or record.origin.directory or urlsplit(found.url).netloc == urlsplit(directory).netloc:
+    """Return the record without its registration if that may belong to another CA.
+
+    Older records have no origin, so only the account URL identifies their CA.
+    """
+    registration = record.registration
+    if (
+        registration is None
+        or record.origin.directory
+        or urlsplit(registration.url).netloc == urlsplit(directory).netloc
+    ):
         return record
     return attrs.evolve(record, registration=None)
 
 
 def marked(record: AccountRecord, wanted: AccountOrigin) -> AccountRecord:
-    """Return the record with what it is for, as far as that is known from its use with this configuration."""
+    """Return the record with its origin set, as far as its use with this configuration reveals the origin."""
     kid = record.origin.kid
     if kid is None or record.registration is None:
-        kid = wanted.kid or None  # the `kid` of a binding may be taken out of the configuration once it is used
+        kid = wanted.kid or None  # a `kid` may be removed from the configuration after its use
     return attrs.evolve(record, origin=AccountOrigin(wanted.directory, kid))
 
 
 def which_counts(stored: AccountRecord | None, local: AccountRecord | None) -> AccountRecord | None:
-    """Choose between the account in storage and the one in this node's folder.
+    """Choose between the account in storage and the account in this node's folder.
 
-    Storage's takes precedence, so that all nodes use the same. But if only the folder's is registered, use that: a CA
-    with external account binding may not accept a second registration.
+    The stored account takes precedence, so that all nodes use the same. But if only the local account is registered, it
+    is used: a CA with External Account Binding may not accept a second registration.
     """
     if stored is None or local is None:
         return stored or local
@@ -217,12 +233,12 @@ def which_counts(stored: AccountRecord | None, local: AccountRecord | None) -> A
 
 _log = structlog.get_logger(__name__)
 
-_TRIES = 10  # each failure means that another node's change has succeeded
+_TRIES = 10  # each failure means that another node's write has succeeded
 
 
 @attrs.frozen(eq=False, repr=False)
 class AccountPlace:
-    """Where storage has an issuer's accounts. `format` returns the version of records to write."""
+    """The storage and key that hold an issuer's accounts. `format` returns the record format version to write."""
 
     storage: Storage
     key: str
@@ -230,46 +246,53 @@ class AccountPlace:
 
 
 class AccountStore:
-    """The account that an issuer uses with its present configuration.
+    """Loads and saves the ACME account that an issuer uses with its current configuration.
 
-    All methods raise StorageUnavailable, StorageDenied, and ValueError or OSError for an account that can't be read.
+    All methods raise StorageUnavailable, StorageDenied, and ValueError or OSError for an unreadable account.
     """
 
     def __init__(self, place: AccountPlace, files: AccountFiles | None, origin: AccountOrigin) -> None:
         self.origin = origin
-        self._storage, self._key, self._format, self._files = place.storage, place.key, place.format, files
-        self._says_origins = False  # what storage has; it stays that way, whoever writes it
-        self.new_ca_since = 0  # when this CA took the place of another, in Unix milliseconds; 0: it did not
-        self._unmarked = False  # it does not say yet what this account is for
+        self._storage = place.storage
+        self._key = place.key
+        self._format = place.format
+        self._files = files
+        self._says_origins = False  # once stored, origins are kept, whichever node writes next
+        self.new_ca_since = 0  # when this CA replaced another CA, in Unix milliseconds; 0: never
+        self._unmarked = False  # storage does not record this account's origin yet
 
     async def load(self) -> AccountRecord:
-        """Return the account from storage, otherwise from the folder, otherwise a new one without a registration.
+        """Return the account from storage, otherwise from the folder, otherwise a new, unregistered account.
 
-        The first node to store an account sets it for all nodes.
+        The first node to store an account sets the account for all nodes.
         """
-        local, trouble, copied = None, None, False
+        local = None
+        local_error = None
+        imported = False
         try:
             local = self._files.load() if self._files else None
         except (OSError, ValueError) as error:
-            trouble = error
+            local_error = error
 
-        def first(records: Sequence[AccountRecord]) -> AccountRecord:
-            nonlocal copied
-            if not records and trouble is not None:
-                raise trouble  # the operator wants to use this account, not a new one
-            brought = [] if local is None or any(one.same_account(local) for one in records) else [local]
-            own = chosen(brought, self.origin)
-            record = which_counts(chosen(records, self.origin), own)
-            copied = record is not None and record is own
+        def select_or_create_record(records: Sequence[AccountRecord]) -> AccountRecord:
+            nonlocal imported
+            if not records and local_error is not None:
+                raise local_error  # the operator wants to use this account, not a new one
+            importable = []
+            if local is not None and not any(stored.same_account(local) for stored in records):
+                importable.append(local)
+            local_candidate = chosen(importable, self.origin)
+            record = which_counts(chosen(records, self.origin), local_candidate)
+            imported = record is not None and record is local_candidate
             return record or AccountRecord(key=new_key())
 
-        record = await self._change(first)
-        if copied:
+        record = await self._change(select_or_create_record)
+        if imported:
             _log.info("ACME account imported from its directory into storage", key=self._key)
         return record
 
     async def stored(self) -> AccountRecord | None:
-        """Return the account in storage, if any."""
+        """Return the account in storage, if any, and update the local copy."""
         records, _ = await self._read()
         record = chosen(records, self.origin)
         if record is not None:
@@ -277,16 +300,16 @@ class AccountStore:
         return record
 
     async def others(self) -> Sequence[AccountRecord]:
-        """Return the issuer's other accounts, also those at other CAs."""
+        """Return the issuer's other accounts, including accounts at other CAs."""
         records, _ = await self._read()
-        return [one for one in records if one != chosen(records, self.origin)]
+        return [record for record in records if record != chosen(records, self.origin)]
 
     async def change(self, to: Callable[[AccountRecord | None], AccountRecord]) -> AccountRecord:
-        """Store what `to` returns for the current record, retrying if another node was faster. Return the result."""
+        """Store and return the result of `transform` for the current record, retrying after a write conflict."""
         return await self._change(lambda records: to(chosen(records, self.origin)))
 
     async def mark(self) -> None:
-        """Let storage say what the account is for, once all nodes can read that."""
+        """Record the account's origin in storage, once all nodes can read that format."""
         if self._unmarked and self._format() >= formats.ORIGINS:
             await self._change(lambda records: chosen(records, self.origin) or AccountRecord(key=new_key()), mark=True)
 
@@ -299,9 +322,9 @@ class AccountStore:
         return chosen(records, self.origin)
 
     async def forget(self) -> bool:
-        """Delete the account from storage, and from the folder. Return False if that had been done before.
+        """Delete the account from storage and from the folder. Return False if it was already deleted.
 
-        If the issuer has others, a new key takes its place, since theirs may be the same.
+        If the issuer has other accounts, a new key replaces the deleted account, since they may share its key.
         """
         records, _ = await self._read()
         index = index_of(records, self.origin)
@@ -319,36 +342,37 @@ class AccountStore:
         self, to: Callable[[Sequence[AccountRecord]], AccountRecord], *, mark: bool = False
     ) -> AccountRecord:
         for _ in range(_TRIES):
-            before, version = await self._read()
-            record = to(before)
-            if mark or record != chosen(before, self.origin):
-                index = index_of(before, self.origin)
-                others = [one for number, one in enumerate(before) if number != index]
-                origins = self._says_origins or self._format() >= formats.ORIGINS
-                after = [marked(record, self.origin), *others]
-                value = records_to_json(after, origins=origins)
+            records, version = await self._read()
+            record = to(records)
+            if mark or record != chosen(records, self.origin):
+                index = index_of(records, self.origin)
+                others = [other for position, other in enumerate(records) if position != index]
+                include_origins = self._says_origins or self._format() >= formats.ORIGINS
+                updated_records = [marked(record, self.origin), *others]
+                value = records_to_json(updated_records, origins=include_origins)
                 try:
                     await self._storage.put(self._key, value, expected=version)
                 except StaleVersion:
                     continue
-                self._unmarked, self.new_ca_since = not origins, new_ca_since(after, self.origin.directory)
+                self._unmarked = not include_origins
+                self.new_ca_since = new_ca_since(updated_records, self.origin.directory)
             self._copy(record)
             return record
         raise StorageUnavailable(f"can't save the ACME account '{self._key}': other nodes keep changing it; try again")
 
     async def _read(self) -> tuple[Sequence[AccountRecord], int]:
-        found = await self._storage.get(self._key)
-        if found.value is None:  # or another node has just stored it
-            found = await self._storage.get_current(self._key)
+        secret = await self._storage.get(self._key)
+        if secret.value is None:  # another node may have just stored the account
+            secret = await self._storage.get_current(self._key)
         try:
-            records = records_from_json(found.value) if found.value else []
+            records = records_from_json(secret.value) if secret.value else []
         except ValueError as error:
             raise ValueError(f"'{self._key}' in storage is not a valid ACME account: {error}") from error
-        self._says_origins = any(one.origin.directory for one in records)
+        self._says_origins = any(record.origin.directory for record in records)
         self.new_ca_since = new_ca_since(records, self.origin.directory)
         index = index_of(records, self.origin)
         self._unmarked = index is not None and marked(records[index], self.origin).origin != records[index].origin
-        return records, found.version
+        return records, secret.version
 
     def _copy(self, record: AccountRecord) -> None:
         if self._files is None:
@@ -365,15 +389,16 @@ class AccountStore:
 
 
 class AccountFiles:
-    """The Go program's files, for migrating from there and back. The account in storage takes precedence.
+    """Reads and writes an account in the Go program's file format, for migration and rollback.
 
-    Several processes may share the folder, so no file is ever visible half-written. All methods may raise OSError;
-    `load` and `save` also ValueError.
+    The account in storage takes precedence. Several processes may share the folder, so files are replaced atomically.
+    All methods may raise OSError; `load_account` and `save_account` also ValueError.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._key, self._registration = folder / "private_key.pem", folder / "account.json"
+        self._key = folder / "private_key.pem"
+        self._registration = folder / "account.json"
 
     def load(self) -> AccountRecord | None:
         """Return the account, or None if there is no key. Raises ValueError for a key that can't be used."""
@@ -391,11 +416,11 @@ class AccountFiles:
 
     def save(self, record: AccountRecord) -> None:
         """Make the files a copy of the account in storage. Files of another account are renamed, not overwritten."""
-        there = self.load()
-        if there is not None and (there.key, there.registration) == (record.key, record.registration):
+        existing = self.load()
+        if existing is not None and (existing.key, existing.registration) == (record.key, record.registration):
             return
-        if there is not None and not there.same_account(record):
-            self._set_aside(there)
+        if existing is not None and not existing.same_account(record):
+            self._set_aside(existing)
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         replace_text(self._key, record.key)
         if record.registration is not None:
@@ -403,30 +428,30 @@ class AccountFiles:
             replace_text(self._registration, text)
 
     def forget(self) -> None:
-        """Delete both files."""
+        """Delete the key file and the registration file."""
         for file in (self._registration, self._key):
             file.unlink(missing_ok=True)
 
     def _load_registration(self) -> Registration | None:
         try:
-            found = Registration.from_document(from_json(self._registration.read_bytes()))
+            registration = Registration.from_document(from_json(self._registration.read_bytes()))
         except FileNotFoundError:
             return None
-        if found is None:
+        if registration is None:
             _log.warning(
                 "account.json can't be read; looking up the ACME account at the CA by its key. No action is needed",
                 folder=str(self.folder),
             )
-        return found
+        return registration
 
     def _set_aside(self, other: AccountRecord) -> None:
-        name = AccountKey.of_pem(other.key).thumbprint[:12]
+        suffix = AccountKey.of_pem(other.key).thumbprint[:12]
         for file in (self._key, self._registration):
             if file.exists():
-                file.rename(file.with_name(f"{file.stem}.{name}{file.suffix}"))
+                file.rename(file.with_name(f"{file.stem}.{suffix}{file.suffix}"))
         _log.warning(
             "the ACME account in the local directory differs from the account in storage; using storage, and renamed "
             "the local files. No action is needed",
             folder=str(self.folder),
-            renamed=f"*.{name}.*",
+            renamed=f"*.{suffix}.*",
         )

@@ -1,4 +1,7 @@
-"""Our account at a CA (RFC 8555 section 7.3): taken from storage, otherwise found by its key, otherwise registered."""
+"""Manages an issuer's ACME account at its CA (RFC 8555 section 7.3).
+
+The account is loaded from storage, otherwise looked up by its key, otherwise registered.
+"""
 
 from __future__ import annotations
 
@@ -40,31 +43,36 @@ _UNKNOWN = "accountDoesNotExist"
 _UNBOUND = "externalAccountRequired"
 _MAY_BE_THE_ACCOUNT = frozenset({_UNKNOWN, "unauthorized", "malformed", "badPublicKey"})
 _NOT_ACCEPTED = frozenset({_UNKNOWN, "unauthorized"})
-_WANTS_MORE = frozenset({_UNBOUND, "malformed", "userActionRequired"})  # than there is in a look-up
+_WANTS_MORE = frozenset({_UNBOUND, "malformed", "userActionRequired"})  # the CA requires a full registration
 _CREATED = 201
 _ANOTHER = (
     f"to register a new account, set 'unregister: true' for the issuer {IN_FILE}, wait for 'account deactivated' in "
     "the server log, then remove the setting"
 )
-_CONTACT_PATIENCE = 10.0  # seconds to change the contact, without which orders work too
-_LOOK_UP_PATIENCE = 5.0  # seconds to ask whether a refusal is about the account
+_CONTACT_PATIENCE = 10.0  # orders also work without the update
+_LOOK_UP_PATIENCE = 5.0  # for checking whether the account caused an error
 
 
 class Accounts:
-    """Manages an issuer's account.
+    """Registers, verifies, recovers and deactivates an issuer's ACME account, and rotates its key.
 
-    Raises what AcmeClient raises, StorageUnavailable or StorageDenied if the account has to be read or written, and
-    IssuanceFailed if it can't be read.
+    Methods raise the errors of AcmeClient, StorageUnavailable or StorageDenied if the account has to be read or
+    written, and IssuanceFailed if the stored account is unreadable.
     """
 
     def __init__(self, client: AcmeClient, config: IssuerConfig, store: AccountStore) -> None:
-        self._client, self._config, self.store = client, config, store
+        self._client = client
+        self._config = config
+        self.store = store
         self._account: Account | None = None
-        self._shown = True  # the CA shows accounts under their URLs
+        self._shown = True  # the CA answers POST-as-GET requests for account URLs
         self._lock = trio.Lock()
 
     async def get(self) -> Account:
-        """Return the account. The first call prepares it while others wait; later calls don't need storage."""
+        """Return the account, loading or registering it at the first call.
+
+        Concurrent callers wait for the first call. Later calls work without storage.
+        """
         async with Turn(self._lock):
             if self._account is None:
                 with self._naming_the_account():
@@ -74,30 +82,38 @@ class Accounts:
             return self._account
 
     async def read(self) -> None:
-        """Check that the stored account can be read, if there is one, without asking the CA."""
+        """Check that the stored account, if any, is readable. Sends no request to the CA."""
         with self._naming_the_account():
             await self.store.find()
 
     async def earlier(self) -> Sequence[tuple[str, Account]]:
-        """Return the accounts that we had with other bindings or at other CAs, each after its CA's directory."""
+        """Return (directory URL, account) for each account used with other EAB credentials or at another CA."""
         with self._naming_the_account():
-            return [(one.origin.directory, found) for one in await self.store.others() if (found := _account_of(one))]
+            previous_accounts = []
+            for record in await self.store.others():
+                account = _account_of(record)
+                if account:
+                    previous_accounts.append((record.origin.directory, account))
+            return previous_accounts
 
     async def verify(self, account: Account) -> None:
-        """Check the account at the CA: it may have been deactivated or revoked, for good (section 7.1.6)."""
+        """Raise AccountRefused unless the CA reports the account as valid.
+
+        An account may have been deactivated or revoked, which is permanent (section 7.1.6).
+        """
         try:
             status = (await self._describe(account)).get("status") or "valid"
         except IssuanceFailed as error:
             raise AccountRefused(f"{error}; {_ANOTHER}", error.problem) from error
         if status != "valid":
-            told = f"the CA reports that the ACME account {account.url} is {status}"
-            raise AccountRefused(f"issuer '{self._config.name}': {told}; {_ANOTHER}")
+            message = f"the CA reports that the ACME account {account.url} is {status}"
+            raise AccountRefused(f"issuer '{self._config.name}': {message}; {_ANOTHER}")
 
     async def _describe(self, account: Account) -> Mapping[str, Any]:
-        """Return the account as the CA describes it; empty if the CA doesn't, which says nothing about orders.
+        """Return the CA's account object, or an empty mapping if the CA provides none (orders may still work).
 
-        Several CAs don't show accounts under their URLs (section 7.1.2), but find them by their keys. Raises
-        IssuanceFailed if the CA does not accept the account.
+        Several CAs don't serve accounts at their URLs (section 7.1.2), but support a lookup by key. Raises
+        IssuanceFailed if the CA rejects the account.
         """
         if self._shown:
             try:
@@ -106,37 +122,41 @@ class Accounts:
                 if _code(error) in _NOT_ACCEPTED:
                     raise
         try:
-            found = await self._find(account.key)
+            response = await self._find(account.key)
         except IssuanceFailed as error:
             if _code(error) in _NOT_ACCEPTED:
                 raise
             return {}
-        if found is None:
-            told = f"issuer '{self._config.name}': the CA does not know the ACME account {account.url}"
-            raise IssuanceFailed(told, Problem(f"urn:ietf:params:acme:error:{_UNKNOWN}"))
+        if response is None:
+            message = f"issuer '{self._config.name}': the CA does not know the ACME account {account.url}"
+            raise IssuanceFailed(message, Problem(f"urn:ietf:params:acme:error:{_UNKNOWN}"))
         self._shown = False
-        return _body(found)
+        return _body(response)
 
     async def recover(self, lost: Account, refusal: IssuanceFailed | CaBroken) -> Account | None:
-        """Return the account to continue with after the CA refused `lost`, or None if the account isn't the cause.
+        """Return the account to retry with after the CA rejected a request, or None if the account isn't the cause.
 
-        Another process may have changed the key. Or the CA may have lost the account, which is then registered again.
+        Another process may have rotated the key. Or the CA may have lost the account, which is then registered again.
         """
-        code, vague = _code(refusal), isinstance(refusal, AccountRefused | CaBroken)
-        if code not in _MAY_BE_THE_ACCOUNT and not vague:
+        code = _code(refusal)
+        is_ambiguous = isinstance(refusal, AccountRefused | CaBroken)
+        if code not in _MAY_BE_THE_ACCOUNT and not is_ambiguous:
             return None
-        unknown = code == _UNKNOWN or (vague and await self._is_lost(lost))
+        unknown_to_ca = code == _UNKNOWN or (is_ambiguous and await self._is_lost(lost))
         async with self._lock:
-            # By identity: an account that was registered again may have the same URL.
+            # Compare by identity: an account that was registered again may have the same URL.
             if self._account is not None and self._account is not lost:
                 return self._account
             with self._naming_the_account():
-                found = await self._replacement(lost, unknown=unknown)
-            self._account = found or self._account
-            return found
+                replacement = await self._replacement(lost, unknown=unknown_to_ca)
+            self._account = replacement or self._account
+            return replacement
 
     async def unregister(self) -> bool:
-        """Deactivate the account (section 7.3.6), and delete it from storage and disk. False if there was none."""
+        """Deactivate the account (section 7.3.6), and delete it from storage and disk.
+
+        Return False if there was no account.
+        """
         async with self._lock:
             self._account = None
             with self._naming_the_account():
@@ -151,10 +171,10 @@ class Accounts:
         return True
 
     async def roll_over(self) -> None:
-        """Give the account a new key (section 7.3.5).
+        """Replace the account key with a new key (key rollover, section 7.3.5).
 
-        The new key is stored before it is sent to the CA, and replaces the old one afterwards. If the process dies in
-        between, both are stored, and the next one to use the account asks the CA which is valid.
+        The new key is stored before it is sent to the CA, and replaces the old key afterwards. If the process dies in
+        between, both keys are stored, and the next process to use the account asks the CA which key is valid.
         """
         account = await self.get()
         async with self._lock:
@@ -163,13 +183,14 @@ class Accounts:
                 next_key = (await self.store.change(_with_next_key)).next_key
                 key = AccountKey.of_pem(next_key)
                 request = {"account": account.url, "oldKey": account.key.jwk}
-                inner = json.loads(key.sign(url, msgspec.json.encode(request)))
+                inner_jws = json.loads(key.sign(url, msgspec.json.encode(request)))
                 try:
-                    await self._client.post("key change", url, inner, account)
+                    await self._client.post("key change", url, inner_jws, account)
                 except IssuerRateLimited:
-                    raise  # it may be accepted later
+                    raise  # the CA may accept the new key later
                 except IssuanceFailed:
-                    await self._give_up(next_key)  # noqa: ASYNC120 if cancelled, it stays, as if the process had died
+                    # If this call is cancelled, the next key stays in storage, as if the process had died.
+                    await self._give_up(next_key)  # noqa: ASYNC120
                     raise
                 await self._adopt(next_key)
                 self._account = Account(key, account.url)
@@ -177,7 +198,7 @@ class Accounts:
 
     @contextmanager
     def _naming_the_account(self) -> Iterator[None]:
-        """Raise what goes wrong with the account in the block as an error that says so."""
+        """Convert errors in the block to AccountRefused, with advice if possible. Rate limit errors pass unchanged."""
         try:
             yield
         except (OSError, ValueError) as error:
@@ -191,23 +212,27 @@ class Accounts:
             raise AccountRefused(f"{error}; {advice}" if advice else str(error), error.problem) from error
 
     async def _is_lost(self, account: Account) -> bool:
-        """Ask the CA for an account by its key: other requests may be refused alike if it is unknown or disabled."""
+        """Return True if a lookup by key shows that the CA does not know the account.
+
+        Other requests may fail with the same error for an unknown and for a disabled account.
+        """
         with trio.move_on_after(_LOOK_UP_PATIENCE), suppress(IssuanceFailed, IssuerUnavailable):
             return await self._find(account.key) is None
         return False
 
     async def _replacement(self, lost: Account, *, unknown: bool) -> Account | None:
+        """Return a newer account from storage, or register again if the CA lost the account; otherwise None."""
         try:
             record = await (self.store.load() if unknown else self.store.stored())
         except (StorageUnavailable, StorageDenied):
             if unknown:
                 raise
-            return None  # most refusals have nothing to do with the account
+            return None  # most errors from the CA are unrelated to the account
         if record is None:
             return None
-        kept = _account_of(record)
-        if kept is not None and kept != lost:
-            return kept
+        stored_account = _account_of(record)
+        if stored_account is not None and stored_account != lost:
+            return stored_account
         if unknown:
             _log.warning(
                 "the CA no longer knows the ACME account; registering it again. No action is needed",
@@ -215,13 +240,13 @@ class Accounts:
                 account=lost.url,
             )
             return await self._settled(attrs.evolve(record, registration=None))
-        settled = await self._settled(record) if record.next_key else lost
-        return None if settled == lost else settled
+        account = await self._settled(record) if record.next_key else lost
+        return None if account == lost else account
 
     async def _settled(self, record: AccountRecord) -> Account:
-        """Return the record's account, after completing any rollover or registration that was interrupted."""
+        """Return the record's account, after completing any interrupted key rollover or registration."""
         if record.next_key and await self._knows(AccountKey.of_pem(record.next_key)):
-            # If the CA doesn't know the next key, keep it: another process may be about to send it.
+            # If the CA doesn't know the next key, the key stays stored: another process may be about to send it.
             record = await self._adopt(record.next_key)
         account = _account_of(record)
         if account is None:
@@ -234,106 +259,111 @@ class Accounts:
         try:
             return await self._find(key) is not None
         except IssuanceFailed:
-            return False  # if the other key isn't valid either, the CA refuses it, and `recover` asks again
+            return False  # if the current key is invalid too, the CA rejects it, and `recover_account` checks again
 
     async def _adopt(self, next_key: str) -> AccountRecord:
         return await self.store.change(lambda record: _existing(record).adopted(next_key))
 
     async def _give_up(self, next_key: str) -> None:
-        """Forget a key that the CA has refused, unless it has it from an earlier attempt, or does not answer."""
+        """Delete a rejected next key, unless the CA accepted it in an earlier attempt or does not respond."""
         with suppress(IssuanceFailed, IssuerUnavailable, StorageUnavailable, StorageDenied):
             if await self._find(AccountKey.of_pem(next_key)) is None:
                 await self.store.change(lambda record: _existing(record).without(next_key))
 
     async def _deactivate(self, key: AccountKey) -> None:
         try:
-            if (found := await self._find(key)) is not None:
-                url = self._location(found)
+            response = await self._find(key)
+            if response is not None:
+                url = self._location(response)
                 await self._client.post("deactivate account", url, {"status": "deactivated"}, Account(key, url))
         except IssuanceFailed as error:
-            if _code(error) != "unauthorized":  # so CAs refuse one that was deactivated before; some still find it
+            # CAs answer `unauthorized` for an account that is already deactivated; with some, the lookup still works.
+            if _code(error) != "unauthorized":
                 raise
 
     async def _find(self, key: AccountKey, binding: Any = None, *, alone: bool = False) -> CaResponse | None:
-        """Return the CA's response about a key's account, or None if it knows of none (section 7.3.1).
+        """Return the CA's response with the account of a key, or None if there is no such account (section 7.3.1).
 
-        Some CAs want a contact for that, as if it were a registration; step-ca refuses everything that is not needed.
-        The binding is sent only to those that ask for it: others accept each binding only once.
+        Some CAs require a contact for a lookup, as for a registration; step-ca rejects every unnecessary field. The
+        external account binding is sent only to CAs that ask for it, because others accept each binding only once.
         """
         contact = {} if alone else self._contact_if_any()
-        wanted = messages.NewRegistration(only_return_existing=True, external_account_binding=binding, **contact)
+        registration = messages.NewRegistration(only_return_existing=True, external_account_binding=binding, **contact)
         try:
-            return await self._post_new_account("find account", wanted, key)
+            return await self._post_new_account("find account", registration, key)
         except IssuanceFailed as error:
             code = _code(error)
             if code == _UNKNOWN:
                 return None
-            unbound = code == _UNBOUND and binding is None and self._config.eab
+            retry_with_binding = code == _UNBOUND and binding is None and self._config.eab
             alone = code == "malformed" and bool(contact)
-            if not (unbound or alone):
+            if not (retry_with_binding or alone):
                 raise
-        return await self._find(key, await self._binding(key) if unbound else binding, alone=alone)
+        if retry_with_binding:
+            binding = await self._binding(key)
+        return await self._find(key, binding, alone=alone)
 
     async def _find_or_register(self, key: AccountKey) -> Account:
-        found = None
+        response = None
         try:
-            found = await self._find(key)
+            response = await self._find(key)
         except IssuanceFailed as error:
             if _code(error) not in _WANTS_MORE or not self._config.contacts:
                 raise
-        if found is None:
+        if response is None:
             try:
                 return await self._register(key)
             except IssuanceFailed as error:
-                refusal = error
-            # Another node may have been faster, with a binding that the CA accepts only once.
-            found = await self._find(key) if self._config.eab else None
-            if found is None:
-                raise refusal
-        account = Account(key, self._location(found))
+                registration_error = error
+            # Another node may have registered first, with a binding that the CA accepts only once.
+            response = await self._find(key) if self._config.eab else None
+            if response is None:
+                raise registration_error
+        account = Account(key, self._location(response))
         updated = await self._update_contact(account) if self._config.contact else None
-        return updated or await self._save(account, found)
+        return updated or await self._save(account, response)
 
     async def _register(self, key: AccountKey) -> Account:
-        # For a key that it knows, the CA returns the existing account, so a race with another node does no harm.
+        # For a known key, the CA returns the existing account, so a race with another node is harmless.
         identities = read_identities((await self._client.directory())["meta"].caa_identities)
         if not self._config.contacts and known_ca(identities).needs_contact:
-            # Known in advance, because the refusal would use up the binding.
+            # Checked in advance, because a rejected registration would use up the EAB credentials.
             raise IssuanceFailed(
                 f"issuer '{self._config.name}': this CA requires a contact email address for the account; set the "
                 "issuer's 'contact' in config.yml"
             )
-        wanted = messages.NewRegistration(
+        registration = messages.NewRegistration(
             terms_of_service_agreed=True, external_account_binding=await self._binding(key), **self._contact_if_any()
         )
-        answer = await self._post_new_account("register account", wanted, key)
-        account = Account(key, self._location(answer))
+        response = await self._post_new_account("register account", registration, key)
+        account = Account(key, self._location(response))
         _log.info("account registered", issuer=self._config.name, account=account.url)
-        return await self._save(account, answer)
+        return await self._save(account, response)
 
     async def _update_contact(self, account: Account) -> Account | None:
-        """Tell the CA the configured contact. Return None if it does not accept that: orders work all the same."""
-        wanted = messages.UpdateRegistration(contact=self._contact())
+        """Send the configured contact to the CA. Return None if the update fails, which does not affect orders."""
+        update = messages.UpdateRegistration(contact=self._contact())
         try:
             with trio.fail_after(_CONTACT_PATIENCE):
-                answer = await self._client.post("update account", account.url, wanted.to_json(), account)
+                response = await self._client.post("update account", account.url, update.to_json(), account)
         except (IssuanceFailed, IssuerUnavailable, trio.TooSlowError) as error:
-            why = str(error) or f"no answer within {_CONTACT_PATIENCE:g} s"
+            reason = str(error) or f"no answer within {_CONTACT_PATIENCE:g} s"
             _log.error(
                 "can't update the ACME account's contact at the CA; orders still work, but check the issuer's "
                 "'contact' setting",
                 issuer=self._config.name,
                 account=account.url,
-                error=why,
+                error=reason,
             )
             return None
-        return await self._save(account, answer)
+        return await self._save(account, response)
 
     async def _post_new_account(self, doing: str, wanted: messages.NewRegistration, key: AccountKey) -> CaResponse:
         return await self._client.post(doing, await self._client.url_of("newAccount"), wanted.to_json(), Account(key))
 
     async def _binding(self, key: AccountKey) -> Any:
-        config, directory = self._config, await self._client.directory()
+        config = self._config
+        directory = await self._client.directory()
         if config.eab:
             return bind_external_account(key, await self._client.url_of("newAccount"), config.kid, config.hmac)
         if directory["meta"].external_account_required:
@@ -358,18 +388,18 @@ class Accounts:
         return answer.location
 
     async def _save(self, account: Account, answer: CaResponse) -> Account:
-        """Store the registration. Return the account to use, which may be another one that was stored meanwhile."""
+        """Store the registration, and return the account to use: another node may have stored a different one."""
         registration = Registration(self._config.contact, account.url, _body(answer))
 
-        def registered(record: AccountRecord | None) -> AccountRecord:
-            kept = _existing(record)
-            if not kept.holds(account.key):
-                return kept
-            if answer.status == _CREATED:  # else its binding is known only from the configuration
-                kept = attrs.evolve(kept, origin=self.store.origin, created_at=milliseconds(answer.at))
-            return attrs.evolve(kept, registration=registration)
+        def with_registration(record: AccountRecord | None) -> AccountRecord:
+            current = _existing(record)
+            if not current.holds(account.key):
+                return current
+            if answer.status == _CREATED:  # for an existing account, only the configuration shows the binding
+                current = attrs.evolve(current, origin=self.store.origin, created_at=milliseconds(answer.at))
+            return attrs.evolve(current, registration=registration)
 
-        return _account_of(await self.store.change(registered)) or account
+        return _account_of(await self.store.change(with_registration)) or account
 
 
 def _code(error: IssuanceFailed | IssuerUnavailable) -> str:
@@ -378,17 +408,18 @@ def _code(error: IssuanceFailed | IssuerUnavailable) -> str:
 
 
 def _body(answer: CaResponse) -> Mapping[str, Any]:
-    """Return the account in a response; empty if there is none, since some CAs only send its URL."""
+    """Return the account object in a response, or an empty mapping: some CAs send only the account URL."""
     return object_in(answer.body) or {}
 
 
 def _advice(config: IssuerConfig, problem: Problem | None) -> str:
-    """Return which of the issuer's settings to change after a refusal; empty if that is not known."""
-    code, detail = (problem.code, problem.detail.lower()) if problem else ("", "")
+    """Return advice on which issuer setting to change after an account error, or "" if there is none."""
+    code = problem.code if problem else ""
+    detail = problem.detail.lower() if problem else ""
     if code == _UNBOUND and not config.eab:
         return "get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' in config.yml"
     if not config.contacts and (code == _UNBOUND or "contact" in detail or "email" in detail):
-        return "set the issuer's 'contact' in config.yml"  # ZeroSSL complains about the binding if there is no contact
+        return "set the issuer's 'contact' in config.yml"  # without a contact, ZeroSSL reports an EAB error
     if config.eab and code in {_UNBOUND, "unauthorized"}:
         return (
             "get new EAB credentials ('kid' and 'hmac') from the CA: most CAs accept them only once, and some only "
@@ -398,8 +429,8 @@ def _advice(config: IssuerConfig, problem: Problem | None) -> str:
 
 
 def _account_of(record: AccountRecord) -> Account | None:
-    known = record.registration
-    return None if known is None else Account(AccountKey.of_pem(record.key), known.url)
+    registration = record.registration
+    return None if registration is None else Account(AccountKey.of_pem(record.key), registration.url)
 
 
 def _existing(record: AccountRecord | None) -> AccountRecord:
@@ -409,5 +440,5 @@ def _existing(record: AccountRecord | None) -> AccountRecord:
 
 
 def _with_next_key(record: AccountRecord | None) -> AccountRecord:
-    kept = _existing(record)
-    return kept if kept.next_key else attrs.evolve(kept, next_key=new_key())
+    current = _existing(record)
+    return current if current.next_key else attrs.evolve(current, next_key=new_key())

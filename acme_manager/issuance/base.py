@@ -1,4 +1,4 @@
-"""What all kinds of CAs have in common: how many orders they work on at once, and what is counted of them."""
+"""The base class of all issuers: limits concurrent orders and records their metrics."""
 
 from __future__ import annotations
 
@@ -19,14 +19,19 @@ from acme_manager.ports.issuance import Issuer, Trust
 
 
 class PacedIssuer(Issuer):
-    """See ports.Issuer. `waiting` returns how many requests to the CA wait for others."""
+    """Base class for issuers with an adaptive limit on concurrent orders; see `ports.Issuer`.
+
+    `count_queued_requests` returns how many requests to the CA are waiting for a connection.
+    """
 
     def __init__(self, config: IssuerConfig, metrics: IssuanceMetrics, waiting: Callable[[], int] = lambda: 0) -> None:
-        self.config, self._metrics, self._waiting = config, metrics, waiting
+        self.config = config
+        self._metrics = metrics
+        self._waiting = waiting
         limit = config.max_orders
         self._orders_at_once = OrdersAtOnce(most=limit or MOST_ORDERS, number=limit or FEW_ORDERS)
         self._slots = trio.CapacityLimiter(self._orders_at_once.number)
-        self._in_use: dict[str, trio.Event] = {}  # orders that still need a CSR, by URL; set once they have it
+        self._in_use: dict[str, trio.Event] = {}  # orders that still need a CSR, by URL; set on release
         metrics.begin(config.name)
 
     @property
@@ -37,26 +42,27 @@ class PacedIssuer(Issuer):
     @override
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
-        order = object()  # not the task: another one may leave the block
-        await self._slots.acquire_on_behalf_of(order)
+        borrower = object()  # not the task, because another task may leave the block
+        await self._slots.acquire_on_behalf_of(borrower)
         try:
-            began = trio.current_time()
+            started_at = trio.current_time()
             yield
-            full = self._slots.available_tokens <= 0
-            self._orders_at_once.done(trio.current_time() - began, full=full, waiting=self._waiting())
+            all_slots_busy = self._slots.available_tokens <= 0
+            self._orders_at_once.done(trio.current_time() - started_at, full=all_slots_busy, waiting=self._waiting())
             self._slots.total_tokens = self._orders_at_once.number
         finally:
-            self._slots.release_on_behalf_of(order)
+            self._slots.release_on_behalf_of(borrower)
 
     @override
     @contextmanager
     def reserve(self, order: CaOrder) -> Iterator[None]:
-        ended = self._in_use[order.url] = trio.Event()
+        released = trio.Event()
+        self._in_use[order.url] = released
         try:
             yield
         finally:
             del self._in_use[order.url]
-            ended.set()
+            released.set()
 
     @override
     def is_awaited(self, order: CaOrder) -> bool:
@@ -67,7 +73,7 @@ class PacedIssuer(Issuer):
         return None
 
     def _leaf(self, certificate: str) -> x509.Certificate:
-        """Read the first certificate in a PEM text. Raises IssuanceFailed."""
+        """Parse the first certificate in a PEM text. Raises IssuanceFailed."""
         try:
             return x509.load_pem_x509_certificate(certificate.encode())
         except ValueError as error:
@@ -78,13 +84,14 @@ class PacedIssuer(Issuer):
     @override
     @contextmanager
     def counted(self) -> Iterator[None]:
-        name, started = self.config.name, trio.current_time()
+        name = self.config.name
+        started_at = trio.current_time()
         outcome = "cancelled"
         with self._metrics.in_flight.labels(name).track_inprogress():
             try:
                 yield
                 outcome = "issued"
-                self._metrics.duration.labels(name).observe(trio.current_time() - started)
+                self._metrics.duration.labels(name).observe(trio.current_time() - started_at)
             except IssuerRateLimited:
                 outcome = "rate_limited"
                 raise

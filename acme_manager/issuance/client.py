@@ -1,4 +1,4 @@
-"""Talks to a CA: directory, nonces, signed requests, and its errors converted to ours (RFC 8555 section 6)."""
+"""The ACME client: directory, nonces, signed requests, retries and error conversion (RFC 8555 section 6)."""
 
 from __future__ import annotations
 
@@ -31,23 +31,24 @@ from acme_manager.util.clock import SystemClock
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_DIRECTORY_LIFETIME = 3600.0  # seconds
-_NONCE_TRIES = 20  # test CAs refuse every second nonce; even then only one order in a million fails
-_ENOUGH = 32  # CAs forget old ones; with more, a larger share would be refused
+_DIRECTORY_LIFETIME = 3600.0
+_NONCE_TRIES = 20  # test CAs reject every second nonce; even then only one order in a million fails
+_ENOUGH = 32  # CAs forget old nonces; with more, a larger share would be rejected
 _SHAPE = re.compile(r"[A-Za-z0-9_-]{1,512}={0,2}")
 _ADDRESS = f"its ca_dir_url {IN_FILE}"
-_GLANCE = 20.0  # seconds for the directory of a CA that is not configured yet
-LONGEST_WAIT = 120.0  # seconds; an order that waits longer blocks others
-_GONE, _BUSY = frozenset({404, 410}), frozenset({429, 503})
+_GLANCE = 20.0  # for a CA that is not configured yet
+LONGEST_WAIT = 120.0  # an order that waits longer blocks other orders
+_GONE = frozenset({404, 410})
+_BUSY = frozenset({429, 503})
 
 
 class VagueRefusal(IssuanceFailed):
-    """A refusal that may say nothing about the request: a replica that lags answers 404, a proxy with a page."""
+    """An error that may be unrelated to the request, such as a 404 from a lagging replica or a proxy's page."""
 
 
 @attrs.define(eq=False)
 class _Known:
-    """The CA's directory, once it has been read, and whether something before the CA refuses HEAD."""
+    """Caches the CA's directory, and whether a proxy in front of the CA rejects HEAD requests."""
 
     directory: messages.Directory | None = None
     stale_at: float = 0.0
@@ -56,35 +57,36 @@ class _Known:
 
 
 class AcmeClient:
-    """All methods raise only IssuanceFailed, IssuerRateLimited or IssuerUnavailable.
+    """Sends ACME requests to one CA, with nonce handling and retries.
 
-    `doing` describes the request in errors: `new order`.
+    All methods raise only IssuanceFailed, IssuerRateLimited or IssuerUnavailable. The parameter `action` describes the
+    request in error messages, such as `new order`.
     """
 
     def __init__(self, transport: CaTransport, rules: RetryRules) -> None:
         self.issuer = transport.issuer
         self.rules = rules
         self.transport = transport
-        self._nonces = deque[str](maxlen=_ENOUGH)  # the newest is used first, as old ones expire
+        self._nonces = deque[str](maxlen=_ENOUGH)  # the newest is used first, as old nonces expire
         self._known = _Known()
 
     def within(self, until: float) -> AcmeClient:
-        """Return the client for requests that are not repeated after `until`, a monotonic time."""
+        """Return a copy of the client that does not retry requests after `deadline`, a monotonic time."""
         client = copy(self)
         client.rules = replace(self.rules, until=until)
         return client
 
     async def directory(self, *, fresh: bool = False) -> messages.Directory:
-        """Return the CA's directory, which is fetched again after an hour or if `fresh` is set."""
-        known = self._known
-        async with known.asking:
-            if known.directory is None or fresh or trio.current_time() >= known.stale_at:
-                known.directory = await self._read_directory()
-                known.stale_at = trio.current_time() + _DIRECTORY_LIFETIME
-            return known.directory
+        """Return the CA's directory, which is fetched again after an hour or if `refresh` is set."""
+        cache = self._known
+        async with cache.asking:
+            if cache.directory is None or fresh or trio.current_time() >= cache.stale_at:
+                cache.directory = await self._read_directory()
+                cache.stale_at = trio.current_time() + _DIRECTORY_LIFETIME
+            return cache.directory
 
     async def url_of(self, resource: str) -> str:
-        """Return a resource's URL by its name in the directory: `newOrder`."""
+        """Return the URL of a directory resource, such as `newOrder`. Raises IssuanceFailed if the CA lacks it."""
         url = await self.find_url(resource)
         if not url:
             raise IssuanceFailed(
@@ -94,18 +96,18 @@ class AcmeClient:
         return url
 
     async def find_url(self, resource: str) -> str:
-        """Return the URL of a resource that not every CA has; empty if this one does not."""
+        """Return the URL of an optional directory resource, or "" if the CA lacks it."""
         url = (await self.directory()).to_partial_json().get(resource)
         return url if isinstance(url, str) else ""
 
     async def get(self, doing: str, url: str) -> CaResponse | None:
-        """Fetch something that requires no signature. Return None if the CA does not have it (404)."""
-        answer = await self._patiently(doing, self.rules, partial(self.transport.send, "GET", url))
-        if answer.status == 404:
+        """Fetch a resource that requires no signature. Return None if the CA answers 404."""
+        response = await self._patiently(doing, self.rules, partial(self.transport.send, "GET", url))
+        if response.status == 404:
             return None
-        if not answer.ok:
-            raise self._refused(doing, answer)
-        return answer
+        if not response.ok:
+            raise self._refused(doing, response)
+        return response
 
     async def post(
         self,
@@ -119,23 +121,26 @@ class AcmeClient:
         lagging: bool = False,
         done: Callable[[], Awaitable[CaResponse | None]] | None = None,
     ) -> CaResponse:
-        """Send a signed request and return its successful response. With `payload` None it is a POST-as-GET.
+        """Send a signed request and return its successful response. With `payload` None, send a POST-as-GET.
 
-        Each retry is signed again, with a new nonce; `most` replaces the configured number of them.
-        `lagging`: it is about something that the CA has, but maybe not yet all of its replicas. Then a 404 will pass,
-        and what says nothing about that thing is raised as IssuerUnavailable.
-        `done` is asked before a retry if the CA may have carried out the request although its answer got lost: what it
-        returns is the response.
+        Each retry is signed again, with a new nonce. `max_retries` overrides the configured number of retries.
+
+        Set `expect_replica_lag` for a resource that exists at the CA, but maybe not yet on all of its replicas. Then a
+        404 is retried, and errors that are unrelated to the resource are raised as IssuerUnavailable.
+
+        `find_lost_response` is called before a retry if the CA may have processed the request although the response was
+        lost. Its result, unless None, is used as the response.
         """
         statuses = self.rules.statuses | {404} if lagging else self.rules.statuses
-        rules = replace(self.rules, most=self.rules.most if most is None else most, statuses=statuses)
+        retry_limit = self.rules.most if most is None else most
+        policy = replace(self.rules, most=retry_limit, statuses=statuses)
         content = b"" if payload is None else msgspec.json.encode(payload)
-        signed = partial(self._signed, url, content, payload, account, accept, once=rules.most == 0)
+        send_attempt = partial(self._signed, url, content, payload, account, accept, once=policy.most == 0)
         try:
-            answer = await self._patiently(doing, rules, signed, done)
-            if answer.ok:
-                return answer
-            raise self._refused(doing, answer)
+            response = await self._patiently(doing, policy, send_attempt, done)
+            if response.ok:
+                return response
+            raise self._refused(doing, response)
         except (VagueRefusal, IssuerRateLimited) as error:
             if not lagging:
                 raise
@@ -148,43 +153,49 @@ class AcmeClient:
         attempt: Callable[[], Awaitable[CaResponse]],
         done: Callable[[], Awaitable[CaResponse | None]] | None = None,
     ) -> CaResponse:
-        """Repeat an attempt until its response needs no retry, and return that response.
+        """Repeat a request until its response needs no retry, and return that response.
 
-        If the rules don't allow the next wait, the failure is raised immediately, with the CA's Retry-After.
+        If the policy doesn't allow the next wait, the error is raised immediately, with the CA's Retry-After.
         """
-        retry, reconnected, in_doubt = 0, False, False
+        retries = 0
+        reconnected = False
+        may_have_succeeded = False
         while True:
             error: AcmeManagerError
-            if in_doubt and done is not None and (found := await done()) is not None:
-                return found
+            lost_response = await done() if may_have_succeeded and done is not None else None
+            if lost_response is not None:
+                return lost_response
             try:
-                answer = await attempt()
-            except CaUnreachable as unreachable:
-                if unreachable.hopeless:
+                response = await attempt()
+            except CaUnreachable as connection_error:
+                if connection_error.hopeless:
                     raise
-                error, asked, in_doubt = unreachable, None, in_doubt or unreachable.sent
-                if unreachable.stale and not reconnected and rules.most:
+                error = connection_error
+                retry_after = None
+                may_have_succeeded = may_have_succeeded or connection_error.sent
+                if connection_error.stale and not reconnected and rules.most:
                     reconnected = True
                     continue
             else:
-                if not rules.apply_to(answer.status):
-                    return answer
-                error, asked = self.error(doing, answer), answer.retry_after
-                in_doubt = answer.status >= 500 and answer.status not in _BUSY
-            if retry >= rules.most or (isinstance(error, IssuanceFailed) and paused_names(error.problem)):
+                if not rules.apply_to(response.status):
+                    return response
+                error = self.error(doing, response)
+                retry_after = response.retry_after
+                may_have_succeeded = response.status >= 500 and response.status not in _BUSY
+            if retries >= rules.most or (isinstance(error, IssuanceFailed) and paused_names(error.problem)):
                 raise error
-            wait = Pauses(rules.wait_min, rules.wait_max).after(retry) if asked is None else asked
-            if not rules.allow(wait):
+            wait_seconds = Pauses(rules.wait_min, rules.wait_max).after(retries) if retry_after is None else retry_after
+            if not rules.allow(wait_seconds):
                 raise error
-            await trio.sleep(wait)
-            retry += 1
+            await trio.sleep(wait_seconds)
+            retries += 1
 
     def error(self, doing: str, answer: CaResponse) -> AcmeManagerError:
         """Return the error to raise for an unsuccessful response."""
         problem = read_problem(answer.body, answer.status)
-        found = error_for(self.issuer, doing, answer.status, problem, answer.retry_after, answer.page)
-        vague = type(found) is IssuanceFailed and (problem is None or answer.status in _GONE)
-        return VagueRefusal(str(found), problem) if vague else found
+        error = error_for(self.issuer, doing, answer.status, problem, answer.retry_after, answer.page)
+        is_ambiguous = type(error) is IssuanceFailed and (problem is None or answer.status in _GONE)
+        return VagueRefusal(str(error), problem) if is_ambiguous else error
 
     def read(
         self,
@@ -194,21 +205,22 @@ class AcmeClient:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T:
-        """Return what `convert` makes of the JSON object in a response, or raises ValueError for."""
+        """Apply `parser` to the JSON object in a response. Its ValueError is raised as IssuerUnavailable."""
         try:
             return convert(self._document(doing, answer), *args, **kwargs)
         except ValueError as error:
-            told = f"issuer '{self.issuer}': {doing}: the CA's response can't be read: {error}"
-            raise IssuerUnavailable(told, answer.retry_after or 5.0) from error
+            message = f"issuer '{self.issuer}': {doing}: the CA's response can't be read: {error}"
+            raise IssuerUnavailable(message, answer.retry_after or 5.0) from error
 
     def _document(self, doing: str, answer: CaResponse) -> Mapping[str, Any]:
-        found = object_in(answer.body)
-        if found is None:
-            what = answer.page or "not a JSON object"
-            raise IssuerUnavailable(f"issuer '{self.issuer}': {doing}: the CA's response is {what}")
-        return found
+        document = object_in(answer.body)
+        if document is None:
+            description = answer.page or "not a JSON object"
+            raise IssuerUnavailable(f"issuer '{self.issuer}': {doing}: the CA's response is {description}")
+        return document
 
     def _refused(self, doing: str, answer: CaResponse) -> AcmeManagerError:
+        """Return the error for a final response, and expire the cached directory after a 404 or 405."""
         if 300 <= answer.status < 400:
             return VagueRefusal(
                 f"issuer '{self.issuer}': {doing}: the CA redirects to {answer.headers.get('location', 'nowhere')}; "
@@ -221,59 +233,60 @@ class AcmeClient:
     async def _signed(
         self, url: str, content: bytes, payload: Any, account: Account, accept: str, *, once: bool
     ) -> CaResponse:
-        """Send one attempt. Refused nonces don't count as retries, as each refusal contains the next nonce.
+        """Sign and send a request. Rejected nonces don't count as retries, as each rejection has the next nonce.
 
-        If the CA has no nonce for us, its answer to that is returned: it is as busy for the request itself. With
-        `once`, a request that the CA may have accepted is not sent again.
+        If the CA is too busy to provide a nonce, that response is returned: the request itself would fare no better.
+        With `at_most_once`, a request that the CA may have accepted is not sent again.
         """
         nonce = self._nonces.pop() if self._nonces else None
-        kept = nonce is not None and not once
-        tries = 0
+        nonce_may_be_stale = nonce is not None and not once
+        attempts = 0
         while True:
-            tries += 1
+            attempts += 1
             if nonce is None:
-                answer = await self._ask_for_nonce()
-                nonce = answer.headers.get("replay-nonce")
-                if nonce is None and self.rules.apply_to(answer.status):
-                    return answer
+                response = await self._ask_for_nonce()
+                nonce = response.headers.get("replay-nonce")
+                if nonce is None and self.rules.apply_to(response.status):
+                    return response
                 if nonce is None:
                     raise IssuerUnavailable(
-                        f"issuer '{self.issuer}': the CA returned no nonce (HTTP {answer.status}); if this persists, "
+                        f"issuer '{self.issuer}': the CA returned no nonce (HTTP {response.status}); if this persists, "
                         "check the CA's status, and that no proxy removes the Replay-Nonce header"
                     )
             body = account.key.sign(url, content, nonce=nonce, kid=account.url)
-            answer = await self.transport.send("POST", url, body, accept=accept, payload=payload)
-            nonce = answer.headers.get("replay-nonce")
-            if kept and _may_mean_bad_nonce(answer):
-                self._nonces.clear()  # the others are as old
-                nonce, kept = None, False
-            elif not _is_bad_nonce(answer):
-                if nonce and _SHAPE.fullmatch(nonce):  # invalid ones are ignored (RFC 8555 section 6.5.1)
+            response = await self.transport.send("POST", url, body, accept=accept, payload=payload)
+            nonce = response.headers.get("replay-nonce")
+            if nonce_may_be_stale and _may_mean_bad_nonce(response):
+                self._nonces.clear()  # the other cached nonces are at least as old
+                nonce = None
+                nonce_may_be_stale = False
+            elif not _is_bad_nonce(response):
+                if nonce and _SHAPE.fullmatch(nonce):  # ignore invalid nonces (RFC 8555 section 6.5.1)
                     self._nonces.append(nonce)
-                return answer
-            if tries == _NONCE_TRIES:
-                return answer
+                return response
+            if attempts == _NONCE_TRIES:
+                return response
 
     async def _ask_for_nonce(self) -> CaResponse:
-        """Ask with HEAD, and with GET where something before the CA refuses that (RFC 8555 section 7.2 has both)."""
+        """Request a nonce with HEAD, or with GET if a proxy rejects HEAD (RFC 8555 section 7.2 allows both)."""
         url = await self.url_of("newNonce")
         if not self._known.refuses_head:
-            answer = await self.transport.send("HEAD", url)
-            if "replay-nonce" in answer.headers or self.rules.apply_to(answer.status):
-                return answer
-        answer = await self.transport.send("GET", url)
-        self._known.refuses_head = "replay-nonce" in answer.headers
-        return answer
+            response = await self.transport.send("HEAD", url)
+            if "replay-nonce" in response.headers or self.rules.apply_to(response.status):
+                return response
+        response = await self.transport.send("GET", url)
+        self._known.refuses_head = "replay-nonce" in response.headers
+        return response
 
     async def _read_directory(self) -> messages.Directory:
         url = str(self.transport.directory_url)
-        answer = await self.get("directory", url)
-        if answer is None:
-            told = f"no ACME directory at {url} (404); enable ACME at the CA, or correct {_ADDRESS}"
-            raise IssuanceFailed(f"issuer '{self.issuer}': {told}")
+        response = await self.get("directory", url)
+        if response is None:
+            message = f"no ACME directory at {url} (404); enable ACME at the CA, or correct {_ADDRESS}"
+            raise IssuanceFailed(f"issuer '{self.issuer}': {message}")
         try:
-            document = dict(self._document("directory", answer))
-        except IssuerUnavailable as error:  # a page: of the CA, or of a proxy while the CA is away
+            document = dict(self._document("directory", response))
+        except IssuerUnavailable as error:  # a web page: from the CA, or from a proxy while the CA is down
             raise IssuerUnavailable(f"{error}; if this persists, correct {_ADDRESS} ({url})") from error
         if not isinstance(document.get("newOrder"), str):
             raise IssuanceFailed(f"issuer '{self.issuer}': {url} is not an ACME directory; correct {_ADDRESS}")
@@ -287,7 +300,7 @@ class AcmeClient:
 
 
 def will_pass(error: IssuanceFailed) -> IssuerUnavailable:
-    """Return the error for a refusal that will pass."""
+    """Convert a rejection that is known to be temporary to IssuerUnavailable."""
     return IssuerUnavailable(str(error), error.retry_after or 5.0)
 
 
@@ -297,9 +310,10 @@ def _is_bad_nonce(answer: CaResponse) -> bool:
 
 
 def _may_mean_bad_nonce(answer: CaResponse) -> bool:
-    """Return whether a CA may have refused an old nonce in other words than the RFC's.
+    """Return whether a CA may have rejected an old nonce without using the RFC's `badNonce` error.
 
-    Dogtag answers 500 with a page and without a new nonce; others say `malformed`, and name the nonce only in the text.
+    Dogtag answers 500 with a web page and without a new nonce. Other CAs answer `malformed`, and mention the nonce only
+    in the text.
     """
     if answer.ok or answer.status in _BUSY or _is_bad_nonce(answer):
         return False
@@ -307,17 +321,20 @@ def _may_mean_bad_nonce(answer: CaResponse) -> bool:
 
 
 class RetryRules(msgspec.Struct, frozen=True, kw_only=True):
-    """At most `most` retries, `wait_min` seconds before the first, then twice as long each time, up to `wait_max`."""
+    """Decides which requests to a CA are retried, how often, and with which exponential backoff.
+
+    The first retry waits `wait_min` seconds, and each further retry twice as long, up to `wait_max`.
+    """
 
     most: int
     wait_min: float
     wait_max: float
     statuses: frozenset[int] = frozenset()  # in addition to 429 and 5xx except 501
-    until: float = math.inf  # when whoever needs the answer has no more time
+    until: float = math.inf  # monotonic time at which the caller stops waiting
 
     @classmethod
     def of(cls, common: Common) -> RetryRules:
-        """Return the configured rules."""
+        """Return the retry policy that the `common` section configures."""
         return cls(
             most=common.http_client_retry_max,
             wait_min=common.http_client_retry_wait_min,
@@ -330,16 +347,17 @@ class RetryRules(msgspec.Struct, frozen=True, kw_only=True):
         return status == 429 or (status >= 500 and status != 501) or status in self.statuses
 
     def allow(self, wait: float) -> bool:
-        """Return whether there is time for a wait of that many seconds."""
+        """Return whether a wait of this length is within the maximum and ends before the deadline."""
         return wait <= LONGEST_WAIT and trio.current_time() + wait < self.until
 
 
 async def needs_binding(issuer: IssuerConfig, environ: Mapping[str, str]) -> bool:
-    """Read the directory of a CA, and return whether it requires an external account binding.
+    """Fetch a CA's directory, and return whether the CA requires External Account Binding (EAB).
 
     Raises IssuerUnavailable, IssuanceFailed and ConfigInvalid.
     """
-    common, metrics = Common(http_client_retry_max=1), IssuanceMetrics.on(CollectorRegistry())
+    common = Common(http_client_retry_max=1)
+    metrics = IssuanceMetrics.on(CollectorRegistry())
     with trio.move_on_after(_GLANCE) as scope:
         async with open_transport(issuer, common, environ, metrics, SystemClock()) as transport:
             directory = await AcmeClient(transport, RetryRules.of(common)).within(scope.deadline).directory()

@@ -1,4 +1,4 @@
-"""CRLs (RFC 5280 section 5): fetched from where certificates say, and searched for these."""
+"""Downloads CRLs (RFC 5280 section 5) from certificates' distribution points, and searches them by serial number."""
 
 from __future__ import annotations
 
@@ -22,71 +22,71 @@ from acme_manager.issuance.transport import HEADERS, TIMEOUT, tls_context, unrea
 from acme_manager.net.pool import Connections, body_of, new_request, parse_url
 
 LARGEST = 64 * 1024 * 1024
-_PATIENCE = 300.0  # seconds for all of it
+_PATIENCE = 300.0
 _LONG_FORM = 0x80
 
 
 async def fetch_crl(
     url: str, config: IssuerConfig, environ: Mapping[str, str], *, wire: httpx.AsyncBaseTransport | None = None
 ) -> bytes:
-    """Fetch a CRL of an issuer. Over http, too: its signature protects it, and nobody learns anything from the request.
+    """Download an issuer's CRL, without following redirects.
 
-    Redirects are not followed. `wire` replaces the network in tests. Raises IssuerUnavailable, ConfigInvalid.
+    Plain http is allowed: the CRL is signed, and the request reveals nothing. `http_transport` replaces the network in
+    tests. Raises IssuerUnavailable, ConfigInvalid.
     """
-    where = f"issuer '{config.name}': GET {url}"
+    label = f"issuer '{config.name}': GET {url}"
     try:
         target = parse_url(url)
     except httpx.InvalidURL as error:
         raise IssuerUnavailable(
-            f"{where}: the CRL address in the certificate is not a valid URL: {error}. Report this to the CA's operator"
+            f"{label}: the CRL address in the certificate is not a valid URL: {error}. Report this to the CA's operator"
         ) from error
     if target.scheme not in {"http", "https"} or not target.host or target.userinfo:
         raise IssuerUnavailable(
-            f"{where}: the CRL address in the certificate must be an http or https URL without a user name. Report "
+            f"{label}: the CRL address in the certificate must be an http or https URL without a user name. Report "
             "this to the CA's operator"
         )
     request = new_request("GET", target, HEADERS, b"", {"timeout": TIMEOUT.as_dict()})
-    async with wire or Connections(tls_context(config, environ), environ, most=1, idle=0) as opened:
+    async with wire or Connections(tls_context(config, environ), environ, most=1, idle=0) as pool:
         try:
             with trio.fail_after(_PATIENCE):
-                response = await opened.handle_async_request(request)
+                response = await pool.handle_async_request(request)
                 body = await body_of(response, LARGEST)
         except httpx.HTTPError as error:
             raise unreachable(config.name, "GET", url, error) from error
         except trio.TooSlowError:
             raise IssuerUnavailable(
-                f"{where}: the CRL download took more than {_PATIENCE:g} s; check the network path to that URL"
+                f"{label}: the CRL download took more than {_PATIENCE:g} s; check the network path to that URL"
             ) from None
     if response.status_code != httpx.codes.OK or body is None:
-        told = (
-            f"the CRL has more than {LARGEST} bytes"
-            if body is None
-            else (f"the CRL download failed with HTTP status {response.status_code}")
-        )
-        raise IssuerUnavailable(f"{where}: {told}")
+        if body is None:
+            reason = f"the CRL has more than {LARGEST} bytes"
+        else:
+            reason = f"the CRL download failed with HTTP status {response.status_code}"
+        raise IssuerUnavailable(f"{label}: {reason}")
     return body
 
 
 class Revocation(msgspec.Struct, frozen=True):
-    """When a CA has revoked a certificate, and whether because others know its key."""
+    """A CRL entry: when the certificate was revoked, and whether the reason was key compromise."""
 
-    at: datetime
+    at: datetime  # time of revocation
     leaked: bool
 
 
 def revoked_in(crl: bytes, key: bytes, serials: Collection[int], now: datetime) -> Mapping[int, Revocation]:
-    """Return which of a CA's certificates its CRL has. `key` is the CA's public one (SPKI).
+    """Verify a CRL, and return its entries for the given serial numbers. `ca_public_key` is an SPKI.
 
-    It takes a second for each million of entries: run it in a thread. Raises ValueError unless the CRL is valid.
+    Takes a second per million entries, so run it in a thread. Raises ValueError unless the CRL is valid.
     """
     try:
-        if crl.lstrip().startswith(b"-----BEGIN"):  # against RFC 5280, but OpenSSL writes it so
+        if crl.lstrip().startswith(b"-----BEGIN"):  # violates RFC 5280, but OpenSSL writes PEM
             crl = base64.b64decode(crl.split(b"-----")[2])
-        found = x509.load_der_x509_crl(crl)
-        _check_signature(found, _signed_part(crl), key)
-        if found.next_update_utc is not None and found.next_update_utc <= now:
-            raise ValueError(f"the CRL expired on {found.next_update_utc:%Y-%m-%d %H:%M} UTC")
-        return {one.serial_number: _read(one) for one in found if one.serial_number in serials}
+        parsed_crl = x509.load_der_x509_crl(crl)
+        _check_signature(parsed_crl, _signed_part(crl), key)
+        if parsed_crl.next_update_utc is not None and parsed_crl.next_update_utc <= now:
+            raise ValueError(f"the CRL expired on {parsed_crl.next_update_utc:%Y-%m-%d %H:%M} UTC")
+        return {entry.serial_number: _read(entry) for entry in parsed_crl if entry.serial_number in serials}
     except InvalidSignature:
         raise ValueError("the CRL was not signed by the issuer of the certificates") from None
     except (UnsupportedAlgorithm, TypeError) as error:
@@ -94,14 +94,14 @@ def revoked_in(crl: bytes, key: bytes, serials: Collection[int], now: datetime) 
 
 
 def _read(entry: x509.RevokedCertificate) -> Revocation:
-    reasons = [one.value.reason for one in entry.extensions if isinstance(one.value, x509.CRLReason)]
+    reasons = [extension.value.reason for extension in entry.extensions if isinstance(extension.value, x509.CRLReason)]
     return Revocation(entry.revocation_date_utc, leaked=x509.ReasonFlags.key_compromise in reasons)
 
 
 def _check_signature(crl: x509.CertificateRevocationList, signed: bytes, key: bytes) -> None:
-    """Raise InvalidSignature, or TypeError for another type of key.
+    """Raise InvalidSignature for a wrong signature, or TypeError for a key of the wrong type.
 
-    `crl.is_signature_valid` writes the whole list once more, for seconds in which no other thread runs.
+    `crl.is_signature_valid` is avoided: it encodes the whole list again, which blocks all threads for seconds.
     """
     parameters: Any = crl.signature_algorithm_parameters
     match load_der_public_key(key):
@@ -116,15 +116,17 @@ def _check_signature(crl: x509.CertificateRevocationList, signed: bytes, key: by
 
 
 def _signed_part(crl: bytes) -> bytes:
-    """Return the first element within the outer one (RFC 5280 section 5.1)."""
-    begin, _ = _content(crl, 0)
-    return crl[begin : _content(crl, begin)[1]]
+    """Return the signed part of a DER CRL: the first element inside the outer sequence (RFC 5280 section 5.1)."""
+    start, _ = _content(crl, 0)
+    _, end = _content(crl, start)
+    return crl[start:end]
 
 
 def _content(der: bytes, at: int) -> tuple[int, int]:
-    """Return where the content of an element begins and ends (X.690 section 8.1.3)."""
-    begin, size = at + 2, der[at + 1]
+    """Return the start and end offsets of the content of the DER element at `offset` (X.690 section 8.1.3)."""
+    start = at + 2
+    size = der[at + 1]
     if size >= _LONG_FORM:
-        begin += size - _LONG_FORM
-        size = int.from_bytes(der[at + 2 : begin])
-    return begin, begin + size
+        start += size - _LONG_FORM
+        size = int.from_bytes(der[at + 2 : start])
+    return start, start + size

@@ -1,9 +1,9 @@
-"""Converts what a CA sends to our values: problems, orders, authorizations, certificates, renewal windows.
+"""Parses a CA's responses: problems, orders, authorizations, certificate chains and renewal windows.
 
 See RFC 8555, RFC 7807 and RFC 9773.
 
-Done here and not by the `acme` library's message classes: they decode tokens on the way, which changes a token whose
-base64 has stray bits at its end, and refuse a whole response for a status or an identifier type that they don't know.
+The `acme` library's message classes are not used here. They decode tokens, which changes a token whose base64 has stray
+bits at its end, and they reject a whole response for an unknown status or identifier type.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ _ADVICE = (
     "the order requests a lifetime, which this CA may not allow: remove 'days' from the request ('cert_days' in the "
     "agent's configuration)"
 )
-_SILENT = Problem("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")  # ZeroSSL often doesn't
+# For a failed authorization without an error, as ZeroSSL often sends it.
+_SILENT = Problem("urn:ietf:params:acme:error:incorrectResponse", "no reason was given")
 
-# In plain words, as "caa" or "dnssec" alone doesn't help anyone who needs a certificate.
+# Explanations of ACME error codes, since "caa" or "dnssec" alone doesn't help a user who needs a certificate.
 _MEANINGS = {
     "accountDoesNotExist": "the CA does not know the issuer's ACME account",
     "alreadyRevoked": "the certificate is already revoked",
@@ -64,30 +65,31 @@ _MEANINGS = {
 
 
 class CaBroken(IssuerUnavailable):
-    """The CA has an internal error (500). For some CAs, that is also how they refuse a request."""
+    """The CA answered with HTTP 500. Some CAs also use this status to reject a request."""
 
     runbook_key = "CA error"
 
 
 def parse_problem(document: Any, status: int | None = None, depth: int = 0) -> Problem | None:
-    """Parse a decoded problem document; return None if it is not one. Never raises, whatever the CA sends."""
+    """Parse a decoded problem document, or return None if the value is none. Never raises, whatever the CA sends."""
     if not isinstance(document, Mapping) or not isinstance(document.get("type") or "", str):
         return None
     if not ({"type", "detail", "title"} & document.keys()):
         return None
-    below = document.get("subproblems")
-    deeper = below[:_MOST] if isinstance(below, list) and depth < _DEEPEST else []
-    parsed = [parse_problem(one, depth=depth + 1) for one in deeper]
-    identifier, own_status = document.get("identifier"), document.get("status")
-    told = [_worded(document.get("detail")) or _worded(document.get("title"))]
+    raw_subproblems = document.get("subproblems")
+    limited_subproblems = raw_subproblems[:_MOST] if isinstance(raw_subproblems, list) and depth < _DEEPEST else []
+    subproblems = [parse_problem(subproblem, depth=depth + 1) for subproblem in limited_subproblems]
+    identifier = document.get("identifier")
+    document_status = document.get("status")
+    detail_parts = [_worded(document.get("detail")) or _worded(document.get("title"))]
     if _worded(document.get("type")).endswith(":userActionRequired"):
-        told.append(_worded(document.get("instance")))  # the page to open (RFC 8555 section 7.3.3)
+        detail_parts.append(_worded(document.get("instance")))  # the page to open (RFC 8555 section 7.3.3)
     return Problem(
         type=_worded(document.get("type")) or "about:blank",
-        detail=" ".join(filter(None, told)),
-        status=own_status if isinstance(own_status, int) else status,
+        detail=" ".join(filter(None, detail_parts)),
+        status=document_status if isinstance(document_status, int) else status,
         identifier=_worded(identifier.get("value")) if isinstance(identifier, Mapping) else "",
-        subproblems=tuple(one for one in parsed if one is not None),
+        subproblems=tuple(subproblem for subproblem in subproblems if subproblem is not None),
     )
 
 
@@ -96,37 +98,38 @@ def _worded(value: Any) -> str:
 
 
 def read_problem(body: bytes, status: int) -> Problem | None:
-    """Read the body of an error response; return None if it is not a problem document."""
+    """Parse the body of an error response, or return None if the body is not a problem document."""
     return parse_problem(from_json(body), status)
 
 
 def in_words(problem: Problem, *, validating: bool = False) -> str:
-    """Describe a problem for people: what it means, and what the CA said about each name.
+    """Format a problem for users: an explanation of its code, and the CA's detail for each name.
 
-    While `validating` a name, most CAs say `unauthorized` of an answer that was missing or wrong.
+    Set `validating` for challenge validation, where most CAs use `unauthorized` for a missing or wrong response.
     """
     code = "incorrectResponse" if validating and problem.code == "unauthorized" else problem.code
-    meaning = _MEANINGS.get(code, "")
-    about = f"{problem.identifier}: " if problem.identifier else ""
-    said = ": ".join(part for part in (meaning, problem.detail) if part) or problem.type
-    return "; ".join([about + said, *(in_words(one, validating=validating) for one in problem.subproblems)])
+    explanation = _MEANINGS.get(code, "")
+    prefix = f"{problem.identifier}: " if problem.identifier else ""
+    message = ": ".join(part for part in (explanation, problem.detail) if part) or problem.type
+    subproblem_messages = [in_words(subproblem, validating=validating) for subproblem in problem.subproblems]
+    return "; ".join([prefix + message, *subproblem_messages])
 
 
 def blame_lifetime(error: IssuanceFailed | IssuerUnavailable, *, requested: bool) -> None:
-    """Add to the error of a refused order that the lifetime may be the cause, if one was requested.
+    """Append advice to the error of a rejected order if the requested lifetime may be the cause.
 
-    Many CAs don't let clients choose it, and say `malformed` or no more than that they have an internal error.
+    Many CAs don't let clients choose the lifetime, and report only `malformed` or an internal error.
     """
     problem = error.problem if isinstance(error, IssuanceFailed) else None
-    vague = problem.code in _MAY_BE_THE_LIFETIME if problem else isinstance(error, CaBroken)
-    if requested and vague:
+    is_ambiguous = problem.code in _MAY_BE_THE_LIFETIME if problem else isinstance(error, CaBroken)
+    if requested and is_ambiguous:
         error.args = (f"{error}; {_ADVICE}", *error.args[1:])
 
 
 def refused_lifetime(error: CaBroken) -> IssuanceFailed:
-    """Return the error for a CA that has an internal error whenever it is to issue for the requested lifetime.
+    """Return the error for a CA that answers HTTP 500 whenever it should issue with the requested lifetime.
 
-    step-ca and Caddy say no more than that, and only once all names are validated.
+    step-ca and Caddy give no other reason, and fail only after all names are validated.
     """
     return IssuanceFailed(f"{error}; {_ADVICE}", Problem("about:blank", str(error), 500))
 
@@ -134,26 +137,28 @@ def refused_lifetime(error: CaBroken) -> IssuanceFailed:
 def error_for(
     issuer: str, doing: str, status: int, problem: Problem | None, retry_after: float | None, page: str = ""
 ) -> AcmeManagerError:
-    """Return the error to raise for an unsuccessful response. `doing` describes the request: `new order`.
+    """Return the error to raise for an unsuccessful response.
 
-    `page` is what to call a web page that came in place of a problem, mostly from a proxy.
+    `action` describes the request, such as `new order`. `page_description` describes a web page that arrived instead of
+    a problem document, usually from a proxy.
     """
     if problem is None:
-        told = f"issuer '{issuer}': {doing}: the CA answered {status}{f' with {page}' if page else ''}"
+        message = f"issuer '{issuer}': {doing}: the CA answered {status}{f' with {page}' if page else ''}"
         if status == 429:
-            return IssuerRateLimited(told, None, retry_after)
-        return _unavailable(told, status, retry_after) if status >= 500 else IssuanceFailed(told)
-    told = f"issuer '{issuer}': {doing}: {in_words(problem)}"
-    # With 503, Let's Encrypt says `rateLimited` when it is too busy, whoever asks.
+            return IssuerRateLimited(message, None, retry_after)
+        return _unavailable(message, status, retry_after) if status >= 500 else IssuanceFailed(message)
+    message = f"issuer '{issuer}': {doing}: {in_words(problem)}"
+    # Let's Encrypt sends `rateLimited` with 503 when it is overloaded, regardless of the account.
     if status != 503 and (problem.code == "rateLimited" or status == 429):
-        return IssuerRateLimited(told, problem, retry_after)
+        return IssuerRateLimited(message, problem, retry_after)
     if status >= 500 and problem.code in {"serverInternal", "about:blank", "rateLimited"}:
-        return _unavailable(told, status, retry_after)
-    return IssuanceFailed(told, problem)
+        return _unavailable(message, status, retry_after)
+    return IssuanceFailed(message, problem)
 
 
 def _unavailable(told: str, status: int, retry_after: float | None) -> IssuerUnavailable:
-    return (CaBroken if status == 500 else IssuerUnavailable)(told, retry_after or 5.0)
+    error_class = CaBroken if status == 500 else IssuerUnavailable
+    return error_class(told, retry_after or 5.0)
 
 
 Document = Mapping[str, Any]
@@ -161,9 +166,9 @@ T = TypeVar("T")
 _LONGEST = 20
 _LONGEST_URL = 2000
 _LINK = re.compile(r'<([^>]*)>\s*;[^,]*?\brel="?(alternate|next)\b"?', re.IGNORECASE)
-SHORTEST_PAUSE = 60.0  # seconds; RFC 9773 section 4.3.2 gives both bounds as an example
+SHORTEST_PAUSE = 60.0  # RFC 9773 section 4.3.2 gives both bounds as an example
 LONGEST_PAUSE = 86400.0
-USUAL_PAUSE = 6 * 3600.0  # if the CA does not say when to ask for renewal information again
+USUAL_PAUSE = 6 * 3600.0  # if the CA sends no Retry-After with renewal information
 
 
 class UnreadableResponse(ValueError):
@@ -171,18 +176,18 @@ class UnreadableResponse(ValueError):
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True):
-    """A challenge that a CA offers."""
+    """A challenge that a CA offers in an authorization."""
 
     type: str
     url: str
     token: str
     status: AcmeStatus
     problem: Problem | None = None
-    issuers: tuple[str, ...] = ()  # the CA's names in DNS (dns-persist-01)
+    issuers: tuple[str, ...] = ()  # the CA's issuer domain names (dns-persist-01)
 
 
 class Authorization(msgspec.Struct, frozen=True, kw_only=True):
-    """An authorization. `name` is without `*.`."""
+    """An ACME authorization, as received from a CA. `name` has no `*.` prefix."""
 
     url: str
     status: AcmeStatus
@@ -192,13 +197,13 @@ class Authorization(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problem(self) -> Problem | None:
-        """Why it failed: what the CA said about the failed challenge."""
-        silent = _SILENT if self.status is AcmeStatus.INVALID else None
-        return next((offer.problem for offer in self.offers if offer.problem is not None), silent)
+        """The CA's error for the failed challenge, or None if the authorization has not failed."""
+        fallback = _SILENT if self.status is AcmeStatus.INVALID else None
+        return next((offer.problem for offer in self.offers if offer.problem is not None), fallback)
 
 
 def read_order(document: Document, url: str, retry_at: float = 0.0) -> CaOrder:
-    """Read an order. Raises UnreadableResponse."""
+    """Parse an ACME order object. Raises UnreadableResponse."""
     return CaOrder(
         url=url,
         status=AcmeStatus(_text(document, "status")),
@@ -211,27 +216,30 @@ def read_order(document: Document, url: str, retry_at: float = 0.0) -> CaOrder:
 
 
 def read_orders_url(document: Document) -> str:
-    """Return the URL of an account's list of orders. Raises UnreadableResponse if it has none."""
+    """Return the URL of an account's order list. Raises UnreadableResponse if the account object has none."""
     return _text(document, "orders")
 
 
 def read_orders(body: bytes) -> Sequence[str]:
-    """Read such a list: the orders' URLs. Raises UnreadableResponse."""
-    found = from_json(body)
-    if isinstance(found, list):  # step-ca and Caddy
-        found = {"orders": found}
-    if not isinstance(found, dict):
+    """Return the order URLs on one page of an account's order list. Raises UnreadableResponse."""
+    document = from_json(body)
+    if isinstance(document, list):  # step-ca and Caddy
+        document = {"orders": document}
+    if not isinstance(document, dict):
         raise UnreadableResponse("the response is not a list of orders")
-    return _list(found, "orders", str)
+    return _list(document, "orders", str)
 
 
 def read_names(document: Document) -> frozenset[tuple[str, str]]:
     """Return the types and values of an order's identifiers. Raises UnreadableResponse."""
-    return frozenset((_text(one, "type"), _text(one, "value").lower()) for one in _list(document, "identifiers", dict))
+    return frozenset(
+        (_text(identifier, "type"), _text(identifier, "value").lower())
+        for identifier in _list(document, "identifiers", dict)
+    )
 
 
 def read_authorization(document: Document, url: str) -> Authorization:
-    """Read an authorization. Raises UnreadableResponse."""
+    """Parse an ACME authorization object. Raises UnreadableResponse."""
     identifier = document.get("identifier")
     if not isinstance(identifier, Mapping):
         raise UnreadableResponse("'identifier' is missing")
@@ -245,18 +253,20 @@ def read_authorization(document: Document, url: str) -> Authorization:
 
 
 def read_identities(found: Any) -> tuple[str, ...]:
-    """Read a directory's `caaIdentities`; invalid values are ignored."""
-    return tuple(one for one in found if isinstance(one, str)) if isinstance(found, list | tuple) else ()
+    """Parse a directory's `caaIdentities`, ignoring invalid values."""
+    if not isinstance(found, list | tuple):
+        return ()
+    return tuple(identity for identity in found if isinstance(identity, str))
 
 
 def read_profiles(found: Any) -> dict[str, str]:
-    """Read a directory's `profiles`, by name; invalid values are ignored."""
+    """Return the descriptions of a directory's `profiles` by name, ignoring invalid values."""
     items = found.items() if isinstance(found, Mapping) else ()
     return {name: text if isinstance(text, str) else "" for name, text in items}
 
 
 def read_offer(document: Document) -> Offer:
-    """Read a challenge. Raises UnreadableResponse."""
+    """Parse an ACME challenge object. Raises UnreadableResponse."""
     return Offer(
         type=_text(document, "type"),
         url=_text(document, "url", default=""),
@@ -269,43 +279,45 @@ def read_offer(document: Document) -> Offer:
 
 
 def _text(document: Document, name: str, default: str | None = None) -> str:
-    value = default if document.get(name) is None else document[name]  # CAs in Java write what is missing as null
+    value = default if document.get(name) is None else document[name]  # CAs written in Java send missing fields as null
     if not isinstance(value, str):
         raise UnreadableResponse(f"'{name}' is not a string")
     return value
 
 
 def _list(document: Document, name: str, kind: type[T]) -> Sequence[T]:
-    value = document.get(name) or []  # CAs in Go write an empty list as null
-    if not isinstance(value, list) or not all(isinstance(one, kind) for one in value):
+    value = document.get(name) or []  # CAs written in Go send an empty list as null
+    if not isinstance(value, list) or not all(isinstance(item, kind) for item in value):
         raise UnreadableResponse(f"'{name}' is not a list of {'strings' if kind is str else 'objects'}")
     return value
 
 
 def read_chain(pem: bytes, csr: bytes) -> str:
-    """Return the chain as clean PEM, without any text between the blocks. Raises ValueError.
+    """Return the chain as sorted PEM, without any text between the blocks. Raises ValueError.
 
-    The leaf, which has the key of the CSR, comes first, and each certificate is followed by its issuer's, whatever the
-    CA's order. Certificates that belong to neither stay, at the end.
+    The leaf, which has the key of the CSR, comes first, and each certificate is followed by its issuer, in whatever
+    order the CA sent them. Unrelated certificates are kept at the end.
     """
-    left = x509.load_pem_x509_certificates(pem)
-    if len(left) > _LONGEST:
-        raise ValueError(f"a chain of {len(left)} certificates is too long")
+    remaining = x509.load_pem_x509_certificates(pem)
+    if len(remaining) > _LONGEST:
+        raise ValueError(f"a chain of {len(remaining)} certificates is too long")
     key = read_csr(csr).public_key()
-    following: x509.Certificate | None = next((one for one in left if one.public_key() == key), left[0])
+    current: x509.Certificate | None = next(
+        (candidate for candidate in remaining if candidate.public_key() == key), remaining[0]
+    )
     ordered = []
-    while following is not None:
-        ordered.append(following)
-        left.remove(following)
-        issuer = following.issuer
-        following = next((one for one in left if one.subject == issuer), None)
-    return "".join(one.public_bytes(Encoding.PEM).decode() for one in (*ordered, *left))
+    while current is not None:
+        ordered.append(current)
+        remaining.remove(current)
+        issuer = current.issuer
+        current = next((candidate for candidate in remaining if candidate.subject == issuer), None)
+    return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in (*ordered, *remaining))
 
 
 def missing_issuer(chain: str) -> x509.Name | None:
-    """Return the issuer of a chain's leaf if its certificate is not in the chain."""
+    """Return the issuer name of a chain's leaf if the chain lacks the issuer's certificate, otherwise None."""
     leaf, *others = x509.load_pem_x509_certificates(chain.encode())
-    return None if leaf.issuer in {one.subject for one in (leaf, *others)} else leaf.issuer
+    return None if leaf.issuer in {certificate.subject for certificate in (leaf, *others)} else leaf.issuer
 
 
 def root_name(chain: str) -> str:
@@ -316,45 +328,47 @@ def root_name(chain: str) -> str:
 
 def linked(relation: str, links: Iterable[str]) -> Sequence[str]:
     """Return the URLs in Link headers with that relation: `alternate` for other chains, `next` for more orders."""
-    return [url for link in links for url, found in _LINK.findall(link) if found.lower() == relation]
+    return [url for link in links for url, link_relation in _LINK.findall(link) if link_relation.lower() == relation]
 
 
 def read_renewal_info(document: Document, retry_after: float | None) -> RenewalInfo:
-    """Read renewal information (RFC 9773 section 4.2). `retry_after` is that header in seconds, None if it is missing.
+    """Parse renewal information (RFC 9773 section 4.2).
 
-    Raises UnreadableResponse, also for a window that ends before it starts.
+    `retry_after` is the Retry-After header in seconds, or None if it is missing. Raises UnreadableResponse, also for a
+    window that ends before it starts.
     """
     window = document.get("suggestedWindow")
     if not isinstance(window, Mapping):
         raise UnreadableResponse("'suggestedWindow' is not an object")
-    start, end = _instant(window, "start"), _instant(window, "end")
+    start = _instant(window, "start")
+    end = _instant(window, "end")
     if end <= start:
         raise UnreadableResponse(
             f"'suggestedWindow' ends at {end.isoformat()}, not after its start at {start.isoformat()}"
         )
-    pause = USUAL_PAUSE if retry_after is None else retry_after
+    poll_seconds = USUAL_PAUSE if retry_after is None else retry_after
     return RenewalInfo(
         start=start,
         end=end,
         explanation=_explanation(document.get("explanationURL")),
-        ask_again=min(max(pause, SHORTEST_PAUSE), LONGEST_PAUSE),
+        ask_again=min(max(poll_seconds, SHORTEST_PAUSE), LONGEST_PAUSE),
     )
 
 
 def _instant(window: Document, name: str) -> datetime:
     text = window.get(name)
-    where = f"'suggestedWindow.{name}'"
+    field_name = f"'suggestedWindow.{name}'"
     if not isinstance(text, str):
-        raise UnreadableResponse(f"{where} is not a string")
+        raise UnreadableResponse(f"{field_name} is not a string")
     try:
-        found = datetime.fromisoformat(text.upper())  # RFC 3339 allows a lower-case t and z
-        if found.tzinfo is not None:
-            return found.astimezone(UTC)
+        parsed = datetime.fromisoformat(text.upper())  # RFC 3339 allows a lower-case t and z
+        if parsed.tzinfo is not None:
+            return parsed.astimezone(UTC)
     except (ValueError, OverflowError) as error:
-        raise UnreadableResponse(f"{where} is '{text[:50]}', which is not an RFC 3339 time") from error
-    raise UnreadableResponse(f"{where} is '{text[:50]}', without an offset from UTC")
+        raise UnreadableResponse(f"{field_name} is '{text[:50]}', which is not an RFC 3339 time") from error
+    raise UnreadableResponse(f"{field_name} is '{text[:50]}', without an offset from UTC")
 
 
 def _explanation(url: object) -> str:
-    """Return the URL of the CA's explanation. It is shown as a link, so only web addresses are accepted."""
+    """Return the CA's explanation URL, or "". The UI shows it as a link, so only http and https are accepted."""
     return url if isinstance(url, str) and url.startswith(("https://", "http://")) and len(url) <= _LONGEST_URL else ""

@@ -1,4 +1,4 @@
-"""The Issuer port for ACME: one CA, one account, a limited number of orders at a time."""
+"""Implements the Issuer port for an ACME CA, with one account and a limited number of concurrent orders."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _BAD_REASON = "badRevocationReason"
 
 
 class AcmeIssuer(PacedIssuer):
-    """See ports.Issuer. Sends nothing to the CA before the first use."""
+    """Issues and revokes certificates at an ACME CA; see `ports.Issuer`. Sends no request before its first use."""
 
     def __init__(
         self,
@@ -63,7 +63,9 @@ class AcmeIssuer(PacedIssuer):
         knows: Callable[[x509.Name], bool],
     ) -> None:
         super().__init__(config, metrics, lambda: client.transport.waiting)
-        self._client, self.accounts, self._clock = client, accounts, clock
+        self._client = client
+        self.accounts = accounts
+        self._clock = clock
         self._is_root = lru_cache(knows)
 
     @override
@@ -94,7 +96,8 @@ class AcmeIssuer(PacedIssuer):
     @override
     async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
         issued = await self._with_account(lambda steps: steps.download(order, request), until, placed=True)
-        if missing := self._missing(issued.chain):
+        missing = self._missing(issued.chain)
+        if missing:
             self._metrics.incomplete.labels(self.config.name).inc()
             _log.error(
                 "the CA sent an incomplete certificate or chain, which most clients will reject",
@@ -105,28 +108,30 @@ class AcmeIssuer(PacedIssuer):
         return issued
 
     def _missing(self, chain: str) -> str:
-        """Return what a chain lacks: its issuer's certificate, or the timestamps that browsers want."""
-        missing = missing_issuer(chain)
-        if missing is not None and not self._is_root(missing):
-            return missing.rfc4514_string()
-        with suppress(ValueError):  # what can't be read may be fine
-            return (
-                "Certificate Transparency timestamps (SCTs)"
-                if describe_chain(split_chain(chain)[0])[0].unlogged
-                else ""
-            )
+        """Name the missing part of a chain: the issuer's certificate or the SCTs that browsers require; else ""."""
+        issuer_name = missing_issuer(chain)
+        if issuer_name is not None and not self._is_root(issuer_name):
+            return issuer_name.rfc4514_string()
+        with suppress(ValueError):  # a certificate that can't be parsed here may still be valid
+            leaf = describe_chain(split_chain(chain)[0])[0]
+            if leaf.unlogged:
+                return "Certificate Transparency timestamps (SCTs)"
         return ""
 
     @override
     async def give_up(self, challenges: Sequence[Challenge]) -> None:
-        urls = [one.authorization for one in challenges]
+        urls = [challenge.authorization for challenge in challenges]
         await self._with_account(lambda steps: together(steps.give_up, urls), placed=True)
 
     async def revoke(
         self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
     ) -> bool:
-        """Revoke a PEM leaf. Does nothing if it has expired: if only our clock says so, the CA may disagree."""
-        leaf, client = self._leaf(certificate), self._client.within(until)
+        """Revoke a leaf certificate (PEM), unless it has expired.
+
+        If only the local clock says that the certificate has expired, the CA may disagree, so revocation is tried.
+        """
+        leaf = self._leaf(certificate)
+        client = self._client.within(until)
         if leaf.not_valid_after_utc <= self._clock.passed():
             return False
         try:
@@ -139,27 +144,30 @@ class AcmeIssuer(PacedIssuer):
             return False
 
     async def _revoke(self, client: AcmeClient, leaf: x509.Certificate, reason: int | None) -> bool:
-        """Revoke with our account, or the earlier one that has ordered it, at its CA: CAs let no other do that."""
+        """Revoke with the current account, or else with each previous account at its own CA.
+
+        CAs let only the account that ordered a certificate revoke it.
+        """
         try:
             return await self._with_account(lambda steps: revoke(client, leaf, reason, steps.account))
         except IssuanceFailed as error:
-            refusal = error
-        for directory, earlier in await self.accounts.earlier():
-            there = AcmeClient(copy(client.transport), client.rules)
-            there.transport.directory_url = httpx.URL(directory)
+            first_error = error
+        for directory, previous_account in await self.accounts.earlier():
+            previous_client = AcmeClient(copy(client.transport), client.rules)
+            previous_client.transport.directory_url = httpx.URL(directory)
             try:
-                return await revoke(there, leaf, reason, earlier)
-            except AcmeManagerError as error:  # that CA may have closed
+                return await revoke(previous_client, leaf, reason, previous_account)
+            except AcmeManagerError as error:  # the previous CA may have shut down
                 _log.info(
                     "can't revoke the certificate with one of this issuer's earlier ACME accounts; any remaining "
                     "accounts are tried next",
-                    account=earlier.url,
+                    account=previous_account.url,
                     error=str(error),
                 )
-        raise refusal
+        raise first_error
 
     def _itself(self, leaf: x509.Certificate, private_key: str) -> Account:
-        """Return what signs with a certificate's own key (PEM), for which the CA needs no account."""
+        """Return a signer that uses the certificate's own key (PEM), for which the CA requires no account."""
         try:
             key = read_private_key(private_key)
             if key.public_key() != leaf.public_key():
@@ -169,16 +177,20 @@ class AcmeIssuer(PacedIssuer):
             raise IssuanceFailed(f"issuer '{self.config.name}': the certificate was not revoked: {error}") from error
 
     async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
-        """Ask the CA when to renew a certificate. No account is required."""
+        """Fetch the CA's suggested renewal window (ARI) for a certificate. No account is required."""
         client = self._client.within(until)
-        base = await client.find_url("renewalInfo")
-        if not base:
+        base_url = await client.find_url("renewalInfo")
+        if not base_url:
             return None
-        found = await client.get("renewal info", f"{base.rstrip('/')}/{certificate_id}")
-        return None if found is None else self._client.read("renewal info", found, read_renewal_info, found.retry_after)
+        response = await client.get("renewal info", f"{base_url.rstrip('/')}/{certificate_id}")
+        return (
+            None
+            if response is None
+            else self._client.read("renewal info", response, read_renewal_info, response.retry_after)
+        )
 
     async def facts(self, until: float = math.inf) -> IssuerFacts:
-        """Return what the directory says, and the account's URL; with `unregister: true` there is no account."""
+        """Return the directory's metadata and the account URL, which is empty with `unregister: true`."""
         meta = (await self._client.within(until).directory())["meta"]
         return IssuerFacts(
             caa_identities=read_identities(meta.caa_identities),
@@ -190,7 +202,7 @@ class AcmeIssuer(PacedIssuer):
 
     @override
     async def check(self, until: float = math.inf) -> None:
-        """With `unregister: true`, this deactivates the account."""
+        """Check the CA's directory and the account. With `unregister: true`, deactivate the account."""
         try:
             await self._client.within(until).directory(fresh=True)
         except AcmeManagerError as error:
@@ -207,27 +219,28 @@ class AcmeIssuer(PacedIssuer):
     async def _with_account(
         self, take: Callable[[OrderSteps], Awaitable[T]], until: float = math.inf, *, placed: bool = False
     ) -> T:
-        """Take a step with the account, and again if the CA has lost it or another process has changed its key.
+        """Run an order step, and retry once if the CA has lost the account or another process has rotated its key.
 
-        Raises OrderLost if it is a step of an order that was `placed`, and has gone with the account.
+        Raises OrderLost if `order_exists` is set and the order was lost together with the account.
         """
         if self.config.unregister:
             raise IssuanceFailed(
                 f"issuer '{self.config.name}' is disabled: its account is deactivated; use another issuer, or remove "
                 "'unregister: true' from this issuer in config.yml"
             )
-        account, client = await self.accounts.get(), self._client.within(until)
+        account = await self.accounts.get()
+        client = self._client.within(until)
         steps = OrderSteps(config=self.config, client=client, account=account, in_use=self._in_use, clock=self._clock)
         try:
             return await take(steps)
         except (IssuanceFailed, CaBroken) as error:
-            refusal = error
-        newer = await self.accounts.recover(account, refusal)
-        if newer is None:
-            raise refusal
-        if placed and (newer.url != account.url or newer.key == account.key):
-            raise OrderLost(str(refusal), getattr(refusal, "problem", None))
-        return await take(replace(steps, account=newer))
+            step_error = error
+        new_account = await self.accounts.recover(account, step_error)
+        if new_account is None:
+            raise step_error
+        if placed and (new_account.url != account.url or new_account.key == account.key):
+            raise OrderLost(str(step_error), getattr(step_error, "problem", None))
+        return await take(replace(steps, account=new_account))
 
 
 @asynccontextmanager
@@ -241,24 +254,25 @@ async def open_issuer(
     *,
     wire: httpx.AsyncBaseTransport | None = None,
 ) -> AsyncIterator[AcmeIssuer]:
-    """Open an issuer while the block runs. Neither the CA nor storage has to be available.
+    """Open an ACME issuer for the duration of the block. Neither the CA nor storage has to be available.
 
-    `wire` replaces the network in tests. Raises ConfigInvalid for a URL that is not allowed, and for certificates that
-    can't be read.
+    `http_transport` replaces the network in tests. Raises ConfigInvalid for a URL that is not allowed, and for
+    unreadable CA certificates.
     """
     metrics = IssuanceMetrics.on(registry)
     async with open_transport(config, common, environ, metrics, clock, wire=wire) as transport:
         client = AcmeClient(transport, RetryRules.of(common))
         files = AccountFiles(common.rootpath_account / config.name) if common.rootpath_account else None
         origin = AccountOrigin(config.ca_dir_url, config.kid if config.eab else "")
-        account = Accounts(client, config, AccountStore(accounts, files, origin))
-        known = partial(is_root, config=config, environ=environ)
-        yield AcmeIssuer(config, client, account, metrics, clock, known)
+        account_manager = Accounts(client, config, AccountStore(accounts, files, origin))
+        is_trusted = partial(is_root, config=config, environ=environ)
+        yield AcmeIssuer(config, client, account_manager, metrics, clock, is_trusted)
 
 
 def ingredients(name: str, whole: Config) -> object:
-    """Return everything that an open issuer is made from: with another value, it has to be opened again."""
-    common, environ = whole.common, whole.environ
+    """Return all settings that an open issuer depends on. If the result changes, the issuer must be reopened."""
+    common = whole.common
+    environ = whole.environ
     return (
         whole.issuers.get(name),
         common.rootpath_account,
@@ -269,24 +283,24 @@ def ingredients(name: str, whole: Config) -> object:
 
 
 async def revoke(client: AcmeClient, leaf: x509.Certificate, reason: int | None, account: Account) -> bool:
-    """Revoke a certificate, and return whether it had not been revoked before. Raises what AcmeClient raises.
+    """Revoke a certificate, and return False if it was already revoked. Raises the errors of AcmeClient.
 
-    Without a URL, the account's key is the certificate's own, which requires no account.
+    If `account` has no URL, its key is the certificate's own key, which requires no account.
     """
-    wanted: dict[str, Any] = {"certificate": b64(leaf.public_bytes(Encoding.DER))}
+    payload: dict[str, Any] = {"certificate": b64(leaf.public_bytes(Encoding.DER))}
     if reason is not None:
-        wanted["reason"] = reason
-    refusal = ""
+        payload["reason"] = reason
+    error_code = ""
     try:
-        await client.post("revoke", await client.url_of("revokeCert"), wanted, account)
+        await client.post("revoke", await client.url_of("revokeCert"), payload, account)
     except IssuanceFailed as error:
-        refusal = error.problem.code if error.problem else ""
-        hint = _REVOCATION_HINTS.get(refusal, "")
-        if hint and (refusal == "malformed" or not account.url):
+        error_code = error.problem.code if error.problem else ""
+        hint = _REVOCATION_HINTS.get(error_code, "")
+        if hint and (error_code == "malformed" or not account.url):
             raise IssuanceFailed(f"{error}; {hint}", error.problem) from error
-        if refusal != "alreadyRevoked" and not (refusal == _BAD_REASON and reason is not None):
+        if error_code != "alreadyRevoked" and not (error_code == _BAD_REASON and reason is not None):
             raise
-    if refusal == _BAD_REASON:
-        # Some CAs accept no reasons at all; revoked without a reason is better than still valid.
+    if error_code == _BAD_REASON:
+        # Some CAs accept no reason codes at all; revoking without a reason is better than not revoking.
         return await revoke(client, leaf, None, account)
-    return not refusal
+    return not error_code

@@ -1,7 +1,7 @@
-"""Signed messages to a CA (RFC 8555 section 6.2), with josepy's keys and algorithms.
+"""Signs requests to a CA as JWS (RFC 8555 section 6.2), with josepy's keys and algorithms.
 
-Serialised here and not by josepy's JWS class, which takes four times as long and decodes nonces on the way: that
-changes a nonce whose base64 has stray bits at its end.
+josepy's JWS class is not used for serialisation: it takes four times as long, and it decodes nonces, which changes a
+nonce whose base64 has stray bits at its end.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class AccountKey:
 
     @classmethod
     def of(cls, key: object) -> AccountKey:
-        """Wrap an RSA, ECDSA (P-256, P-384, P-521) or Ed25519 private key. Raises ValueError for any other."""
+        """Wrap an RSA, ECDSA (P-256, P-384, P-521) or Ed25519 private key. Raises ValueError for other key types."""
         match key:
             case rsa.RSAPrivateKey():
                 return cls._of_josepy(JWKRSA(key=key), RS256, key)
@@ -58,7 +58,7 @@ class AccountKey:
 
     @classmethod
     def _of_josepy(cls, jwk: JWK, algorithm: JWASignature, key: PrivateKeyTypes) -> AccountKey:
-        # Signing with the key in the JWK takes twice the time: josepy wraps it.
+        # Signing with the key inside the JWK takes twice as long, because josepy wraps that key.
         return cls(algorithm.name, jwk.public_key().to_json(), b64(jwk.thumbprint()), partial(algorithm.sign, key))
 
     def sign(self, url: str, payload: bytes, *, nonce: str = "", kid: str = "") -> bytes:
@@ -75,9 +75,9 @@ class AccountKey:
 
 
 class Account(msgspec.Struct, frozen=True):
-    """An account that the CA knows: its key, and its URL, which is the `kid` of signed requests.
+    """An ACME account at a CA: its key, and its URL, which is the `kid` of signed requests.
 
-    Without a URL, requests have the public key itself.
+    Without a URL, requests contain the public key itself.
     """
 
     key: AccountKey
@@ -87,22 +87,25 @@ class Account(msgspec.Struct, frozen=True):
 def bind_external_account(key: AccountKey, url: str, kid: str, hmac_key: str) -> Any:
     """Return the `externalAccountBinding` of a new account (RFC 8555 section 7.3.4).
 
-    `hmac_key` is base64url without padding, as the configuration has it. Raises ValueError if it is too short.
+    `hmac_key` is base64url without padding, as in the configuration. Raises ValueError if the key is too short.
     """
-    mac = base64.urlsafe_b64decode(hmac_key + "=" * (-len(hmac_key) % 4))
-    if len(mac) < _SMALLEST_HMAC:
+    mac_key = base64.urlsafe_b64decode(hmac_key + "=" * (-len(hmac_key) % 4))
+    if len(mac_key) < _SMALLEST_HMAC:
         raise ValueError(
-            f"the issuer's 'hmac' has {len(mac)} bytes, but an EAB key has at least {_SMALLEST_HMAC}; copy the "
+            f"the issuer's 'hmac' has {len(mac_key)} bytes, but an EAB key has at least {_SMALLEST_HMAC}; copy the "
             "complete key from the CA"
         )
     protected = {"alg": "HS256", "kid": kid, "url": url}
-    return json.loads(_flattened(protected, msgspec.json.encode(key.jwk), lambda message: HS256.sign(mac, message)))
+    return json.loads(_flattened(protected, msgspec.json.encode(key.jwk), lambda message: HS256.sign(mac_key, message)))
 
 
 def _flattened(protected: Mapping[str, Any], payload: bytes, signature: Callable[[bytes], bytes]) -> bytes:
-    head, body = b64(msgspec.json.encode(protected)), b64(payload)
-    signed = b64(signature(f"{head}.{body}".encode()))
-    return f'{{"protected":"{head}","payload":"{body}","signature":"{signed}"}}'.encode()
+    encoded_header = b64(msgspec.json.encode(protected))
+    encoded_payload = b64(payload)
+    encoded_signature = b64(signature(f"{encoded_header}.{encoded_payload}".encode()))
+    return (
+        f'{{"protected":"{encoded_header}","payload":"{encoded_payload}","signature":"{encoded_signature}"}}'.encode()
+    )
 
 
 def _thumbprint(jwk: Mapping[str, str]) -> str:

@@ -1,4 +1,4 @@
-"""Metrics about CAs."""
+"""Prometheus metrics for requests and orders sent to CAs."""
 
 from __future__ import annotations
 
@@ -13,44 +13,48 @@ _OUTCOMES = ("issued", "failed", "rate_limited", "unavailable", "cancelled")
 
 
 class IssuanceMetrics:
-    """All metrics of this package. `issuer` is the name in the configuration."""
+    """The metrics of this package. The label `issuer` is the issuer's name in the configuration."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        counter, by = partial(Counter, registry=registry), ["issuer"]
-        # The status is that of HTTP, or `error` without a response.
+        counter = partial(Counter, registry=registry)
+        labels = ["issuer"]
+        # `status` is the HTTP status, or `error` if there was no response.
         self.requests = counter(
             "acme_manager_issuer_requests",
             "HTTP requests sent to the CA, by issuer and response status",
-            [*by, "status"],
+            [*labels, "status"],
         )
         self.orders = counter(
-            "acme_manager_issuer_orders", "Finished certificate orders, by issuer and outcome", [*by, "outcome"]
+            "acme_manager_issuer_orders", "Finished certificate orders, by issuer and outcome", [*labels, "outcome"]
         )
         self.in_flight = Gauge(
-            "acme_manager_issuer_orders_in_flight", "Certificate orders in progress, by issuer", by, registry=registry
+            "acme_manager_issuer_orders_in_flight",
+            "Certificate orders in progress, by issuer",
+            labels,
+            registry=registry,
         )
         self.duration = Histogram(
             "acme_manager_issuer_order_duration_seconds",
             "Time from placing an order to receiving its certificate",
-            by,
+            labels,
             registry=registry,
             buckets=(0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300),
         )
-        told = (
+        help_text = (
             "Certificates that a CA sent without the intermediate certificate or without Certificate Transparency "
             "timestamps (SCTs)"
         )
-        self.incomplete = counter("acme_manager_issuer_incomplete_chains", told, by)
+        self.incomplete = counter("acme_manager_issuer_incomplete_chains", help_text, labels)
 
     @classmethod
     def on(cls, registry: CollectorRegistry) -> IssuanceMetrics:
-        """Return the metrics of a registry, which are created at the first call."""
+        """Return the metrics of a registry, creating them at the first call."""
         if registry not in _made:
             _made[registry] = cls(registry)
         return _made[registry]
 
     def begin(self, issuer: str) -> None:
-        """Have the counters of an issuer start at 0."""
+        """Export an issuer's counters with the value 0."""
         from_zero(self.incomplete, [issuer])
         from_zero(self.orders, [issuer], _OUTCOMES)
 
@@ -61,8 +65,10 @@ class IssuanceMetrics:
 
     def seconds_per_order(self, issuer: str) -> float | None:
         """Return the mean duration of successful orders, or None before the first."""
-        samples = (one for metric in self.duration.collect() for one in metric.samples)
-        sums = {one.name.rpartition("_")[2]: one.value for one in samples if one.labels.get("issuer") == issuer}
+        samples = (sample for metric in self.duration.collect() for sample in metric.samples)
+        sums = {
+            sample.name.rpartition("_")[2]: sample.value for sample in samples if sample.labels.get("issuer") == issuer
+        }
         return sums["sum"] / sums["count"] if sums.get("count") else None
 
 

@@ -14,21 +14,21 @@ class Engine(Protocol):
     """A mounted PKI engine. storage/pki.py implements it."""
 
     async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
-        """Return the data of a response, with its `lease_id` if it has one.
+        """Send a request to the engine, and return the response's data, with its `lease_id` if there is one.
 
         Raises StorageUnavailable, and IssuanceFailed with the engine's reason: AccountRefused for a missing permission,
-        PrivateCaFault for a lasting error with status 500.
+        PrivateCaFault for a persistent error with status 500.
         """
 
     async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
-        """Return the data at a path, or nothing if the policy does not allow reading it. Raises as `ask` does."""
+        """Return the data at a path, or an empty mapping if the policy denies access. Raises like `send_request`."""
 
 
 class PrivateCa(Protocol):
-    """The revocations and the trust bundle of an engine. services/private_ca/engine_ca.py implements it."""
+    """Revokes an engine's certificates and provides its trust bundle. See services/private_ca/engine_ca.py."""
 
     async def revoke(self, certificate: x509.Certificate) -> bool:
-        """Revoke a certificate, and return once the published CRL lists it. False: it was not valid any more."""
+        """Revoke a certificate, and wait until the published CRL lists it. Return False if it was no longer valid."""
 
     async def trust(self) -> Trust:
         """Return the roots and CRLs."""

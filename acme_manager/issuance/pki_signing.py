@@ -1,4 +1,4 @@
-"""Signing with a role of a PKI engine, and the health check of that role."""
+"""Signs CSRs with a role of a PKI engine, and checks the health of that role."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ _CSR_MISSING = '"csr"'
 
 
 class PkiSigner:
-    """Has a role sign CSRs, and tells a fault of the CA from a refusal of one request.
+    """Signs CSRs with a PKI role, and distinguishes a fault of the CA from the rejection of a single request.
 
-    `built_in` is true if this server sets up the engine itself, which may still be under way at its first start.
+    `built_in` is true if this server sets up the engine itself, which may still be in progress at its first start.
     """
 
     def __init__(self, config: IssuerConfig, engine: Engine, clock: Clock, *, built_in: bool) -> None:
@@ -57,9 +57,10 @@ class PkiSigner:
         """
         check_csr_for_private_ca(request.csr, request.identifiers)
         signed = await self._once_set_up(lambda: self._request_signature(request), until)
-        leaf, authorities = signed["certificate"], signed.get("ca_chain") or [signed["issuing_ca"]]
+        leaf = signed["certificate"]
+        authorities = signed.get("ca_chain") or [signed["issuing_ca"]]
         self._validate(_joined(leaf, *authorities), request)
-        self._check_not_expired(_expiry_of(authorities[0]))  # an issuer can be told to sign beyond its expiry
+        self._check_not_expired(_expiry_of(authorities[0]))  # an issuer can be configured to sign past its expiry
         if signed.get("lease_id"):  # the engine revokes this certificate itself, when the lease ends
             raise self._lease_fault()
         if asks_for_client_auth(request.csr) and "client auth" not in describe_chain(leaf)[0].usages:
@@ -75,7 +76,7 @@ class PkiSigner:
     async def check(self, until: float) -> None:
         """Check that the role can sign, without signing anything. Raises PrivateCaFault, StorageUnavailable.
 
-        Without permission to read the role, this assumes that it makes no leases and uses the default issuer.
+        Without permission to read the role, this assumes that the role creates no leases and uses the default issuer.
         """
         await self._once_set_up(self._probe, until)
         role = await self._engine.read_if_allowed(f"roles/{self._config.role}")
@@ -83,22 +84,22 @@ class PkiSigner:
             raise self._lease_fault()
         try:
             authority = await self._engine.ask("GET", f"issuer/{role.get('issuer_ref') or 'default'}/json")
-        except IssuanceFailed:  # there is no default issuer: the probe has shown that the role has another
+        except IssuanceFailed:  # there is no default issuer: the probe has shown that the role uses another issuer
             return
         self._check_not_expired(_expiry_of(authority["certificate"]))
 
     async def _probe(self) -> None:
-        """Send a request without a CSR. The engine complains about that only after it has found role, CA and key."""
+        """Send a request without a CSR. The engine reports the missing CSR only after finding role, CA and key."""
         try:
             await self._ask_to_sign({})
         except PrivateCaFault:
             raise
-        except IssuanceFailed as refusal:
-            if _CSR_MISSING not in str(refusal):
-                raise self._fault(str(refusal)) from refusal
+        except IssuanceFailed as error:
+            if _CSR_MISSING not in str(error):
+                raise self._fault(str(error)) from error
 
     async def _once_set_up(self, action: Callable[[], Awaitable[T]], until: float) -> T:
-        """Run an action, and repeat it for a while if the built-in CA has never worked and is still being set up."""
+        """Run an action, and retry for a while if the built-in CA has never worked and is still being set up."""
         self._set_up_deadline = min(self._set_up_deadline, trio.current_time() + SET_UP_TIMEOUT_SECONDS)
         while True:
             try:
@@ -116,9 +117,9 @@ class PkiSigner:
         csr = read_csr(request.csr).public_bytes(Encoding.PEM).decode()
         try:
             return await self._ask_to_sign({"csr": csr, **self._lifetime(request)})
-        except IssuanceFailed as refusal:
+        except IssuanceFailed as error:
             # By default, an engine refuses a lifetime beyond that of its CA instead of shortening it.
-            ca_expiry = _CA_EXPIRES.search(str(refusal))
+            ca_expiry = _CA_EXPIRES.search(str(error))
             if ca_expiry is None:
                 raise
             self._check_not_expired(datetime.fromisoformat(ca_expiry[1]))
@@ -135,25 +136,25 @@ class PkiSigner:
     async def _ask_to_sign(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
         try:
             return await self._engine.ask("POST", f"sign/{self._config.role}", body)
-        except IssuanceFailed as refusal:
-            if isinstance(refusal, PrivateCaFault | AccountRefused) or _NOT_SET_UP.search(str(refusal)):
-                raise self._fault(str(refusal)) from refusal
-            raise PrivateCaRefused(f"issuer '{self._config.name}': {refusal}") from refusal
+        except IssuanceFailed as error:
+            if isinstance(error, PrivateCaFault | AccountRefused) or _NOT_SET_UP.search(str(error)):
+                raise self._fault(str(error)) from error
+            raise PrivateCaRefused(f"issuer '{self._config.name}': {error}") from error
 
     def _validate(self, chain: str, request: OrderRequest) -> None:
         name = self._config.name
         try:
-            tolerated = validate_certificate(
+            tolerated_defects = validate_certificate(
                 chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=True
             )
         except CertificateRejected as rejection:
             raise rejection.of_issuer(name) from rejection
-        if tolerated:
+        if tolerated_defects:
             _log.warning(
                 "the CA issued a certificate that clients may reject; it was accepted so that the renewal does not "
                 "fail. Fix the cause shown in the reason field, then renew the certificate again",
                 issuer=name,
-                reason=tolerated[0],
+                reason=tolerated_defects[0],
             )
 
     def _check_not_expired(self, ca_expiry: datetime) -> None:

@@ -1,4 +1,4 @@
-"""How fast a CA can be asked, and how many orders it works on at once: learnt from its answers.
+"""Adapts the request rate and the number of concurrent orders to a CA's responses.
 
 Times are monotonic seconds.
 """
@@ -11,75 +11,87 @@ import attrs
 
 from acme_manager.domain.rate_limits import FEW_ORDERS
 
-_GROWTH = 0.1  # requests per second that each answer adds while requests wait: a tenth per second
-_KEPT = 0.85  # share of a rate that was too much, to which we keep afterwards
-_REST = 600.0  # seconds until we try more than that again
-_TOGETHER = 2.0  # seconds: refusals that are this close have the same cause
-_HOLD = 10.0  # seconds; if a busy CA asks for less, all requests wait: more means that it is away, as each will learn
-_CONNECTIONS, MOST_CONNECTIONS = 8, 64
-_INSTANT = 1e-6  # seconds: what rounding may leave of a wait
-_BURST = 8  # the part of a second's requests that may be sent at once
-_LONG, _TOO_LONG = 60.0, 120.0  # seconds of an order: with more or as many at once, some might run out of time
+_GROWTH = 0.1  # requests per second, added per response while requests are queued: 10 % growth per second
+_KEPT = 0.85  # after an overload, the rate stays below this share of the rate that caused it
+_REST = 600.0  # until a higher rate is tried again
+_TOGETHER = 2.0  # rejections within this time have the same cause
+# A Retry-After up to this long holds back all requests. A longer one means that the CA is down, which each request
+# finds out for itself.
+_HOLD = 10.0
+_CONNECTIONS = 8
+MOST_CONNECTIONS = 64
+_INSTANT = 1e-6  # for rounding errors
+_BURST = 8  # an eighth of one second's requests may be sent at once
+# Order durations beyond which concurrency stops growing, and shrinks. Otherwise some orders might time out.
+_LONG = 60.0
+_TOO_LONG = 120.0
 
 
 def connections(rate: float, start: float) -> int:
-    """Return how many connections to use at once: more only to a CA that takes more than most do."""
+    """Return the number of concurrent connections, which grows only once a CA accepts more than the initial rate."""
     return min(round(_CONNECTIONS * max(1.0, rate / start)), MOST_CONNECTIONS)
 
 
 @attrs.define(kw_only=True, eq=False)
 class Pace:
-    """The requests per second to a CA: a token bucket whose rate grows while requests wait and the CA is well."""
+    """A token bucket for requests to a CA, whose rate grows while requests are queued and the CA is healthy."""
 
     rate: float
     most: float
-    _at: float = -math.inf  # when `_left` was true; later than now while the CA wants to be left alone
+    _at: float = -math.inf  # when `_tokens` was computed; in the future during a Retry-After
     _left: float = 0.0
-    _limit: float = math.inf  # what we keep to until `_try_at`, after a refusal
+    _limit: float = math.inf  # applies after an overload, until `_ceiling_expires_at`
     _try_at: float = 0.0
     _slowed_at: float = -math.inf
 
     def take(self, now: float) -> float:
-        """Count a request that is sent now, and return 0; or return how many seconds to wait before it."""
-        tokens = min(max(1.0, self.rate / _BURST), self._left + max(0.0, now - self._at) * self.rate)
-        wait = max(self._at - now, (1 - tokens) / self.rate)
-        if wait > _INSTANT:
-            return wait
-        self._left, self._at = tokens - 1, max(now, self._at)
+        """Take a token for a request and return 0, or return the seconds to wait for a token."""
+        capacity = max(1.0, self.rate / _BURST)
+        elapsed = max(0.0, now - self._at)
+        tokens = min(capacity, self._left + elapsed * self.rate)
+        wait_seconds = max(self._at - now, (1 - tokens) / self.rate)
+        if wait_seconds > _INSTANT:
+            return wait_seconds
+        self._left = tokens - 1
+        self._at = max(now, self._at)
         return 0.0
 
     def answered(self, now: float, *, others_wait: bool) -> None:
-        """Learn from an answer that the CA is well."""
+        """Record a response from a healthy CA, and raise the rate if requests are queued."""
         if now >= self._try_at:
             self._limit = math.inf
         if others_wait:
             self.rate = max(self.rate, min(self.rate + _GROWTH, self._limit, self.most))
 
     def refused(self, now: float, wait: float = 0.0) -> None:
-        """Learn from an answer that the CA is too busy, and wants to be left alone for some seconds."""
+        """Halve the rate because the CA is overloaded, and hold back requests for a short `retry_after` (seconds)."""
         if now < self._slowed_at + _TOGETHER:
             return
-        self._slowed_at, self._try_at, self._limit = now, now + _REST, self.rate * _KEPT
+        self._slowed_at = now
+        self._try_at = now + _REST
+        self._limit = self.rate * _KEPT
         self.rate = max(1.0, self.rate / 2)
-        self._left, self._at = 0.0, max(self._at, now + (wait if wait <= _HOLD else 0.0))
+        hold_seconds = wait if wait <= _HOLD else 0.0
+        self._left = 0.0
+        self._at = max(self._at, now + hold_seconds)
 
 
 @attrs.define(kw_only=True, eq=False)
 class OrdersAtOnce:
-    """How many orders a CA works on at once: more while all are in use, and their requests hardly wait."""
+    """The limit for concurrent orders at a CA, which grows while all slots are busy and few requests are queued."""
 
     most: int
     number: int
 
     def done(self, seconds: float, *, full: bool, waiting: int) -> None:
-        """Learn from an order that went well. `full`: all were in use; `waiting`: how many requests wait for others."""
+        """Adjust the limit by one after a successful order, depending on its duration and the request queue."""
         if waiting > self.number / 2 or seconds > _TOO_LONG:
             self.number = max(self.number - 1, self._least)
         elif full and seconds <= _LONG:
             self.number = min(self.number + 1, self.most)
 
     def refused(self) -> None:
-        """Learn from an order that the CA was too busy for."""
+        """Halve the limit after an order failed because the CA was overloaded."""
         self.number = max(self.number // 2, self._least)
 
     @property

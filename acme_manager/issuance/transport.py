@@ -1,4 +1,4 @@
-"""Sends requests to a CA, one attempt each: limited in time, size and number, counted, and logged if configured."""
+"""Sends single HTTP requests to a CA, with timeouts, size and rate limits, metrics and optional debug logging."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ from acme_manager.util.concurrency import Turn
 _log = structlog.get_logger(__name__)
 
 _LARGEST = 1024 * 1024
-_IDLE = 30.0  # seconds after which an unused connection is not used again
+_IDLE = 30.0  # a connection that was idle for longer is not reused
 TIMEOUT = httpx.Timeout(connect=10, read=30, write=30, pool=60)
 HEADERS = {
     "User-Agent": f"acme-manager/{__version__}",
     "Accept": "*/*",
-    "Accept-Encoding": "identity",  # uncompressed, so that a small response can't expand to a huge one
+    "Accept-Encoding": "identity",  # uncompressed, so that a small response can't expand to a huge size
     "Accept-Language": "en",
 }
 _SECRET = frozenset({"token", "keyAuthorization", "externalAccountBinding", "hmac", "secret_id", "signature"})
@@ -51,12 +51,12 @@ _SECRET = frozenset({"token", "keyAuthorization", "externalAccountBinding", "hma
 
 @attrs.frozen
 class CaResponse:
-    """A CA's response to a request for `url`, and when it arrived."""
+    """A CA's response to a request for `url`, with the time of its arrival."""
 
     status: int
     headers: httpx.Headers
     body: bytes = attrs.field(repr=False)
-    at: datetime
+    at: datetime  # time of arrival
     url: httpx.URL
 
     @property
@@ -66,63 +66,66 @@ class CaResponse:
 
     @property
     def page(self) -> str:
-        """What to call the web page that came in place of JSON, mostly from a proxy; empty if it is none."""
+        """A description of the web page that arrived instead of JSON, usually from a proxy; otherwise empty."""
         return page_in(self.headers.get("content-type", ""), self.body.decode(errors="replace"))
 
     @property
     def location(self) -> str:
-        """The URL in `Location`, which may be relative to that of the request; empty if there is none."""
+        """The absolute URL from the `Location` header, which may be relative; empty if the header is missing."""
         return self.resolve(self.headers.get("location", ""))
 
     def resolve(self, reference: str) -> str:
-        """Return a URL from this response's headers as an absolute one (RFC 9110 section 10.2.2)."""
+        """Resolve a URL from this response's headers against the request URL (RFC 9110 section 10.2.2)."""
         try:
             return str(self.url.join(reference)) if reference else ""
         except httpx.InvalidURL:
-            return reference  # `send` refuses it, and says why
+            return reference  # `send_request` rejects the URL with an explanation
 
     @property
     def retry_after(self) -> float | None:
-        """Retry-After in seconds (RFC 9110 section 10.2.3); a date is relative to the response's own, if it has one."""
+        """Retry-After in seconds (RFC 9110 section 10.2.3). A date is relative to the `Date` header, if any."""
         text = self.headers.get("retry-after", "").strip()
         if text.isdecimal():
             return float(text[:9])
-        then = parse_http_date(text)
-        if then is None:
+        retry_time = parse_http_date(text)
+        if retry_time is None:
             return None
         now = parse_http_date(self.headers.get("date", "")) or self.at
-        return max(0.0, (then - now).total_seconds())
+        return max(0.0, (retry_time - now).total_seconds())
 
 
 class CaUnreachable(IssuerUnavailable):
-    """There was no response.
+    """A request to the CA got no response.
 
-    `stale`: a connection that we had kept open was closed, which says nothing about the CA's health. `hopeless`: a
-    retry would not help. `sent`: the CA may have received the request.
+    `stale_connection`: a keep-alive connection had been closed, which says nothing about the CA's health. `permanent`:
+    a retry would not help. `maybe_sent`: the CA may have received the request.
     """
 
     def __init__(self, message: str, *, stale: bool = False, hopeless: bool = False, sent: bool = True) -> None:
         super().__init__(message)
-        self.stale, self.hopeless, self.sent = stale, hopeless, sent
+        self.stale = stale
+        self.hopeless = hopeless
+        self.sent = sent
 
 
 class Lane:
-    """Requests that a CA counts together.
+    """Throttles a group of requests that a CA counts against the same rate limit.
 
-    One waits for the time, the others behind it: the pace may change meanwhile.
+    Only the first request sleeps, and the others queue behind it, because the rate may change meanwhile.
     """
 
     def __init__(self, rate: float, most: float) -> None:
-        self.pace, self._turn = Pace(rate=rate, most=most), trio.Lock()
+        self.pace = Pace(rate=rate, most=most)
+        self._turn = trio.Lock()
 
     async def wait(self) -> None:
-        """Return when it is time for the next request, which is counted."""
+        """Wait until the rate limit allows the next request, and count that request."""
         async with Turn(self._turn):
-            while wait := self.pace.take(trio.current_time()):  # noqa: ASYNC110 it is about time
-                await trio.sleep(wait)
+            while wait_seconds := self.pace.take(trio.current_time()):  # noqa: ASYNC110 waits for time to pass
+                await trio.sleep(wait_seconds)
 
     def learn(self, answer: CaResponse) -> None:
-        """Adapt the pace. A 429 that says `rateLimited` is about orders, not about requests."""
+        """Adapt the request rate to a response. A 429 with `rateLimited` limits orders, not requests."""
         if answer.status == 503 or (answer.status == 429 and b"rateLimited" not in answer.body):
             self.pace.refused(trio.current_time(), answer.retry_after or 0.0)
         else:
@@ -130,10 +133,12 @@ class Lane:
 
 
 class CaTransport:
-    """Sends requests to one CA. Those that it counts by themselves have a pace of their own, once `know` was called.
+    """Sends HTTP requests to one CA, within its rate limits.
 
-    Uses httpx's transport, not its client: we need no redirects, cookies or authentication, so all that the client
-    would add is a fifth of a request's CPU time.
+    Resources that the CA limits separately get their own rate limiter, once `register_directory` was called.
+
+    Uses httpx's transport, not its client: redirects, cookies and authentication aren't needed, so the client would
+    only add a fifth to a request's CPU time.
     """
 
     def __init__(
@@ -145,22 +150,27 @@ class CaTransport:
         *,
         debug: bool = False,
     ) -> None:
-        self.issuer, self.directory_url = config.name, check_url(config.name, config.ca_dir_url)
-        self._wire, self._metrics, self._clock, self._debug = wire, metrics, clock, debug
+        self.issuer = config.name
+        self.directory_url = check_url(config.name, config.ca_dir_url)
+        self._wire = wire
+        self._metrics = metrics
+        self._clock = clock
+        self._debug = debug
         self._extensions: dict[str, Any] = {"timeout": TIMEOUT.as_dict()}
         limit = config.overall_request_limit
-        known = speed_for(self.directory_url.host)
-        speed = Speed(limit, limit) if limit else known
-        self._all, self._start = Lane(speed.start, speed.most), speed.start
-        # Questions about renewals can wait: a CA that refuses them may still take orders.
-        apart = {"renewalInfo": speed.most, **known.apart}
-        self._apart = {resource: Lane(most, most) for resource, most in apart.items()}
-        self._lanes: Mapping[str, Lane] = {}  # the same by URL
-        self._lines = trio.CapacityLimiter(connections(speed.start, speed.start))
+        ca_limits = speed_for(self.directory_url.host)
+        overall_limits = Speed(limit, limit) if limit else ca_limits
+        self._all = Lane(overall_limits.start, overall_limits.most)
+        self._start = overall_limits.start
+        # ARI requests can wait: a CA that throttles them may still accept orders.
+        max_rate_by_resource = {"renewalInfo": overall_limits.most, **ca_limits.apart}
+        self._apart = {resource: Lane(max_rate, max_rate) for resource, max_rate in max_rate_by_resource.items()}
+        self._lanes: Mapping[str, Lane] = {}  # the same groups, by URL prefix
+        self._lines = trio.CapacityLimiter(connections(overall_limits.start, overall_limits.start))
 
     def know(self, directory: Mapping[str, Any]) -> None:
-        """Learn from the CA's directory where its resources are."""
-        self._lanes = {str(directory[name]): lane for name, lane in self._apart.items() if name in directory}
+        """Map the URLs in the CA's directory to the rate limit groups of their resources."""
+        self._lanes = {str(directory[name]): group for name, group in self._apart.items() if name in directory}
 
     async def send(
         self, method: str, url: str, body: bytes | None = None, *, accept: str = "", payload: Any = None
@@ -176,15 +186,15 @@ class CaTransport:
         if accept:
             headers["Accept"] = accept
         request = new_request(method, target, headers, body or b"", self._extensions)
-        lane = next((lane for start, lane in self._lanes.items() if url.startswith(start)), None)
-        if lane is not None:
-            await lane.wait()
+        group = next((candidate for prefix, candidate in self._lanes.items() if url.startswith(prefix)), None)
+        if group is not None:
+            await group.wait()
         try:
             async with Turn(self._lines):
                 await self._all.wait()
-                response = await self._wire.handle_async_request(request)
-                received = await body_of(response, _LARGEST)
-            if received is None:
+                http_response = await self._wire.handle_async_request(request)
+                response_body = await body_of(http_response, _LARGEST)
+            if response_body is None:
                 raise httpx.DecodingError(
                     f"the response has more than {_LARGEST} bytes and was discarded; check the issuer's ca_dir_url",
                     request=request,
@@ -194,25 +204,29 @@ class CaTransport:
                 self._all.pace.refused(trio.current_time())
             self._metrics.requests.labels(self.issuer, "error").inc()
             raise unreachable(self.issuer, method, url, error) from error
-        answer = CaResponse(response.status_code, response.headers, received, self._clock.now(), request.url)
-        self._metrics.requests.labels(self.issuer, str(answer.status)).inc()
-        (lane or self._all).learn(answer)
+        response = CaResponse(
+            http_response.status_code, http_response.headers, response_body, self._clock.now(), request.url
+        )
+        self._metrics.requests.labels(self.issuer, str(response.status)).inc()
+        (group or self._all).learn(response)
         self._lines.total_tokens = connections(self._all.pace.rate, self._start)
         if self._debug:
-            self._log_exchange(method, url, payload, answer)
-        return answer
+            self._log_exchange(method, url, payload, response)
+        return response
 
     @property
     def waiting(self) -> int:
-        """How many requests wait for others."""
+        """The number of requests that are waiting for a connection."""
         return self._lines.statistics().tasks_waiting
 
     def _log_exchange(self, method: str, url: str, payload: Any, answer: CaResponse) -> None:
         try:
-            said = _masked(json.loads(answer.body)) if answer.body else ""
+            logged_body = _masked(json.loads(answer.body)) if answer.body else ""
         except ValueError:
-            said = f"{len(answer.body)} bytes of {answer.headers.get('content-type', 'no type')}"
-        kept = {name: answer.headers[name] for name in ("location", "link", "retry-after") if name in answer.headers}
+            logged_body = f"{len(answer.body)} bytes of {answer.headers.get('content-type', 'no type')}"
+        logged_headers = {
+            name: answer.headers[name] for name in ("location", "link", "retry-after") if name in answer.headers
+        }
         _log.info(
             "ACME request and response",
             issuer=self.issuer,
@@ -220,31 +234,34 @@ class CaTransport:
             url=url,
             sent=_masked(payload),
             status=answer.status,
-            headers=kept,
-            received=said,
+            headers=logged_headers,
+            received=logged_body,
         )
 
 
 def _masked(document: Any) -> Any:
     if isinstance(document, Mapping):
         return {name: "***" if name in _SECRET else _masked(value) for name, value in document.items()}
-    return [_masked(one) for one in document] if isinstance(document, list) else document
+    return [_masked(item) for item in document] if isinstance(document, list) else document
 
 
 def unreachable(issuer: str, method: str, url: str, error: httpx.HTTPError) -> CaUnreachable:
-    """Return why there was no response to a request."""
-    found = list(causes(error))
-    what = next((text for text in map(str, found) if text), type(error).__name__)
+    """Convert an httpx error to CaUnreachable, with the reason why the request got no response."""
+    cause_chain = list(causes(error))
+    reason = next((text for text in map(str, cause_chain) if text), type(error).__name__)
     if isinstance(error, httpx.TimeoutException):
-        what = f"the request timed out ({type(error).__name__})"
-    untrusted = distrust(error)
-    if untrusted is not None:
-        own = f"; for a private CA or a TLS proxy, set ca_bundle to a file with its root certificate {IN_FILE}"
-        what = f"the CA's TLS certificate is not trusted ({untrusted.verify_message}){remedy_for(untrusted, own)}"
+        reason = f"the request timed out ({type(error).__name__})"
+    verification_error = distrust(error)
+    if verification_error is not None:
+        private_ca_advice = (
+            f"; for a private CA or a TLS proxy, set ca_bundle to a file with its root certificate {IN_FILE}"
+        )
+        remedy = remedy_for(verification_error, private_ca_advice)
+        reason = f"the CA's TLS certificate is not trusted ({verification_error.verify_message}){remedy}"
     return CaUnreachable(
-        f"issuer '{issuer}': {method} {url}: {what}",
+        f"issuer '{issuer}': {method} {url}: {reason}",
         stale=isinstance(error, httpx.RemoteProtocolError | httpx.ReadError | httpx.WriteError),
-        hopeless=untrusted is not None or isinstance(error, httpx.DecodingError | ProxyUnusable),
+        hopeless=verification_error is not None or isinstance(error, httpx.DecodingError | ProxyUnusable),
         sent=not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.ProxyError),
     )
 
@@ -259,13 +276,13 @@ async def open_transport(
     *,
     wire: httpx.AsyncBaseTransport | None = None,
 ) -> AsyncIterator[CaTransport]:
-    """Open the connections to a CA. `wire` replaces the network in tests. Raises ConfigInvalid."""
+    """Open the connection pool for a CA. `http_transport` replaces the network in tests. Raises ConfigInvalid."""
     try:
         check_url(config.name, config.ca_dir_url)
     except IssuanceFailed as error:
         raise ConfigInvalid("config", [Complaint(f"issuer.{config.name}.ca_dir_url", str(error))]) from error
-    async with wire or Connections(tls_context(config, environ), environ, most=MOST_CONNECTIONS, idle=_IDLE) as opened:
-        yield CaTransport(opened, config, metrics, clock, debug=common.http_client_debug)
+    async with wire or Connections(tls_context(config, environ), environ, most=MOST_CONNECTIONS, idle=_IDLE) as pool:
+        yield CaTransport(pool, config, metrics, clock, debug=common.http_client_debug)
 
 
 VARIABLES = ("LEGO_CA_CERTIFICATES", "LEGO_CA_SYSTEM_CERT_POOL", "LEGO_CA_SERVER_NAME", *proxy_config.VARIABLES)
@@ -273,10 +290,9 @@ VARIABLES = ("LEGO_CA_CERTIFICATES", "LEGO_CA_SYSTEM_CERT_POOL", "LEGO_CA_SERVER
 
 
 def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> httpx.URL:
-    """Parse a URL that we are about to send something to: the directory's, or one that the CA has given us.
+    """Parse and validate a request URL: the directory URL, or a URL that the CA has returned.
 
-    An https CA can't send us to plain http, and nobody can send us to plain http on another machine. Raises
-    IssuanceFailed.
+    Plain http is allowed only for loopback addresses, and never if the directory uses https. Raises IssuanceFailed.
     """
     try:
         parsed = parse_url(url)
@@ -285,12 +301,12 @@ def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> http
             f"issuer '{issuer}': '{url}' is not a URL: {error}"
             "; check ca_dir_url and the URLs in the CA's ACME directory"
         ) from error
-    plain_allowed = directory is None or directory.scheme == "http"
-    plain = parsed.scheme == "http" and plain_allowed and is_loopback(parsed.host)
-    if not parsed.host or not (parsed.scheme == "https" or plain):
-        which = "ca_dir_url" if directory is None else "a URL from the CA"
+    http_allowed = directory is None or directory.scheme == "http"
+    is_local_http = parsed.scheme == "http" and http_allowed and is_loopback(parsed.host)
+    if not parsed.host or not (parsed.scheme == "https" or is_local_http):
+        source = "ca_dir_url" if directory is None else "a URL from the CA"
         raise IssuanceFailed(
-            f"issuer '{issuer}': {which} is '{url}'; it must start with https://"
+            f"issuer '{issuer}': {source} is '{url}'; it must start with https://"
             " (http:// is only for a CA on this machine)"
         )
     if parsed.userinfo:
@@ -302,13 +318,13 @@ def check_url(issuer: str, url: str, directory: httpx.URL | None = None) -> http
 
 
 def tls_context(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
-    """Return a context with the roots to trust, also after their files have changed. Raises ConfigInvalid."""
+    """Return a TLS context that reloads the trusted roots when their files change. Raises ConfigInvalid."""
     files = [*_listed(environ), *filter(None, [config.ca_bundle])]
     return FollowedTrust(partial(_read, config, environ), *files, server_name=environ.get("LEGO_CA_SERVER_NAME", ""))
 
 
 def is_root(name: x509.Name, config: IssuerConfig, environ: Mapping[str, str]) -> bool:
-    """Return whether one of the roots to trust has a name; also if they can't be read now."""
+    """Return True if a trusted root certificate has this subject name, or if the roots can't be read now."""
     try:
         roots = _read(config, environ).get_ca_certs(binary_form=True)
     except (OSError, ConfigInvalid):
@@ -318,24 +334,24 @@ def is_root(name: x509.Name, config: IssuerConfig, environ: Mapping[str, str]) -
 
 
 def _listed(environ: Mapping[str, str]) -> list[Path]:
-    return [Path(one) for one in environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep) if one]
+    return [Path(path) for path in environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep) if path]
 
 
 def _read(config: IssuerConfig, environ: Mapping[str, str]) -> ssl.SSLContext:
-    """Return a context with the system's roots, those in `ca_bundle`, and those in LEGO_CA_CERTIFICATES.
+    """Return a TLS context with the system's roots, the roots in `ca_bundle` and in LEGO_CA_CERTIFICATES.
 
-    The variables are those that the Go program's ACME library reads. LEGO_CA_CERTIFICATES lists files; if it is set,
-    the system's roots are used only if LEGO_CA_SYSTEM_CERT_POOL is true. Raises ConfigInvalid if a file can't be read.
+    The Go program's ACME library reads the same variables. LEGO_CA_CERTIFICATES lists files; if it is set, the system's
+    roots are used only if LEGO_CA_SYSTEM_CERT_POOL is true. Raises ConfigInvalid if a file can't be read.
     """
     files = _listed(environ)
-    with_system = not files or readers.is_true(environ.get("LEGO_CA_SYSTEM_CERT_POOL", ""))
-    context = client_tls() if with_system else alike(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    use_system_roots = not files or readers.is_true(environ.get("LEGO_CA_SYSTEM_CERT_POOL", ""))
+    context = client_tls() if use_system_roots else alike(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     for file in [*files, *([config.ca_bundle] if config.ca_bundle else [])]:
-        where = "LEGO_CA_CERTIFICATES" if file in files else "ca_bundle"
+        setting = "LEGO_CA_CERTIFICATES" if file in files else "ca_bundle"
         try:
             load_ca_file(context, file)
         except UnusableTlsFile as error:
-            complaint = Complaint(f"issuer.{config.name}", f"{where} {file} {error.reason}")
-            raise ConfigInvalid("config", [complaint]) from error
+            validation_error = Complaint(f"issuer.{config.name}", f"{setting} {file} {error.reason}")
+            raise ConfigInvalid("config", [validation_error]) from error
     return context

@@ -1,6 +1,6 @@
-"""The Issuer port for a role of the PKI engine in Vault or OpenBao.
+"""Implements the Issuer port for a role of the PKI engine in Vault or OpenBao.
 
-Whoever may use the role proves no names: an order is only a CSR, and nobody else knows of it before that is signed.
+A role requires no validation of names. An order is only a CSR, and exists only in this process until it is signed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from acme_manager.ports.issuance import IssuedChain, IssuerFacts, OrderRequest, 
 
 
 class PkiIssuer(PacedIssuer):
-    """See ports.Issuer."""
+    """Issues and revokes certificates with a role of a Vault or OpenBao PKI engine; see `ports.Issuer`."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class PkiIssuer(PacedIssuer):
 
     @override
     async def give_up(self, challenges: Sequence[Challenge]) -> None:
-        """There is nothing to give up."""
+        """Do nothing: a PKI engine has no authorizations to deactivate."""
 
     @override
     async def check(self, until: float = math.inf) -> None:
@@ -86,7 +86,7 @@ class PkiIssuer(PacedIssuer):
 
     @override
     async def read_account(self) -> None:
-        """There is none: the engine is asked as the storage is."""
+        """Do nothing: there is no ACME account, since the engine uses the storage's credentials."""
 
     @override
     async def revoke(
