@@ -55,8 +55,8 @@ from acme_manager.services.issuers.solvers import DnsMethods, HttpChallenges, Re
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.runtime.dependencies import NodeContext
-from acme_manager.services.runtime.settings import Follower
 from acme_manager.services.runtime.storage import run_embedded, share_room
+from acme_manager.services.settings import Follower
 from acme_manager.services.state.state import State
 from acme_manager.services.wiring import Services, make_base, make_services
 from acme_manager.storage import keys

@@ -43,9 +43,9 @@ from acme_manager.net.tls_files import load_pem
 from acme_manager.observability.deduplication import Told
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
+from acme_manager.services.certificate_store.versions import CertificateVersion, ReadVersion, RevokedSerials, facts_of
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.server_certificate import OwnCertificate
-from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion, RevokedSerials, facts_of
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.state import State
 from acme_manager.services.wiring import Services

@@ -39,7 +39,7 @@ from acme_manager.domain.lifetime import shortened_lifetime
 from acme_manager.domain.request import Finding, Reason, RenewParams, parse_reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.certificates.versions import CertificateVersion
+from acme_manager.services.certificate_store.versions import CertificateVersion
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 P = TypeVar("P", CertificateParams, RenewParams)

@@ -37,7 +37,7 @@ from acme_manager.domain.runbook import runbook
 from acme_manager.errors import ConfigInvalid, InvalidRequest, NotAuthenticated, NotLeader, OutcomeUnknown, Unavailable
 from acme_manager.net.errors import causes, distrust
 from acme_manager.ports.cluster import Cluster
-from acme_manager.services.health.readiness import Findings
+from acme_manager.services.runtime.readiness import Findings
 from acme_manager.util.concurrency import aside, background
 
 _log = structlog.get_logger(__name__)

@@ -23,8 +23,8 @@ from acme_manager.domain.names import as_stored, bare_name, searchable
 from acme_manager.domain.search import words_in
 from acme_manager.domain.times import parse_time
 from acme_manager.errors import CertificateNotFound, InvalidRequest
+from acme_manager.services.certificate_store.versions import CertificateVersion
 from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.versions import CertificateVersion
 from acme_manager.util.concurrency import aside
 
 SORTABLE, _SEARCHED = used_in(Use.API_SORT), used_in(Use.API_SEARCH)

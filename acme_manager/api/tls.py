@@ -23,7 +23,7 @@ from acme_manager.errors import ConfigInvalid, wrong_setting
 from acme_manager.net.tls import alike, any_server, server_tls
 from acme_manager.net.tls_files import UnusableTlsFile, load_ca_file, load_certificate_and_key, load_pem
 from acme_manager.ports.clock import Clock
-from acme_manager.services.runtime.settings import Reconfigurable
+from acme_manager.services.settings import Reconfigurable
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import Bell
 from acme_manager.util.files import state_of_files

@@ -23,9 +23,9 @@ from acme_manager.services.activity.plain_http import PlainHttp
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.services.certificates.server_certificate import OwnCertificate
 from acme_manager.services.health.file_expiry import ExpiryWatch, Shown
-from acme_manager.services.health.readiness import Findings
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.settings import Follower, Settings
+from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.settings import Follower, Settings
 from acme_manager.services.state.state import State
 from acme_manager.util.files import read_text, replace_text
 

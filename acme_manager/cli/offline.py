@@ -98,7 +98,7 @@ async def send_test(config: Config, flags: Flags, name: str) -> None:
     from acme_manager.dns.credentials import Secrets
     from acme_manager.notifiers.send import MessageFailed
     from acme_manager.services.notifications.notifier import Notifier
-    from acme_manager.services.runtime.settings import Settings
+    from acme_manager.services.settings import Settings
 
     registry = CollectorRegistry()
     storage = None

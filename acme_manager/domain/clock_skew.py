@@ -6,6 +6,7 @@ noted is not known, and is determined again. Times are in Unix seconds.
 
 from __future__ import annotations
 
+CLOCK = "clock"  # the fact that has what a node's clock shows, in Unix seconds
 SKEW = 300.0  # seconds by which the clocks of machines may differ
 _STEP = 60.0  # seconds that matter: what is due then waits no longer than that
 

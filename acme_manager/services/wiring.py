@@ -31,6 +31,7 @@ from acme_manager.services.activity.counters import Counters
 from acme_manager.services.activity.fetches import Fetches
 from acme_manager.services.activity.host_reports import HostRecords, Reports
 from acme_manager.services.activity.long_poll import Changes
+from acme_manager.services.activity.node_status import NodeWatch
 from acme_manager.services.activity.plain_http import PlainHttp
 from acme_manager.services.activity.signals import Signals
 from acme_manager.services.activity.wiring import make_activity
@@ -49,29 +50,18 @@ from acme_manager.services.catalogue.certificate_metrics import CertificateMetri
 from acme_manager.services.catalogue.compliance import Witness
 from acme_manager.services.catalogue.hosts import Hosts
 from acme_manager.services.catalogue.wiring import make_catalogue
+from acme_manager.services.certificate_store.shared_names import SharedNames
 from acme_manager.services.certificates.actions import Certificates, ClientOrders
 from acme_manager.services.certificates.choices import RequestChoices
 from acme_manager.services.certificates.cleanup import Cleanup
 from acme_manager.services.certificates.deletion import Removal
 from acme_manager.services.certificates.pasted_keys import PastedKeys
 from acme_manager.services.certificates.queued_requests import QueuedRequests
-from acme_manager.services.certificates.shared_names import SharedNames
-from acme_manager.services.certificates.wiring import (
-    make_certificates,
-    make_cleanup,
-    make_revocations,
-)
+from acme_manager.services.certificates.wiring import make_certificates, make_cleanup
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
 from acme_manager.services.discovery.inventory import Sightings
 from acme_manager.services.health.checks import Plugins
-from acme_manager.services.health.node_status import NodeWatch
-from acme_manager.services.health.readiness import (
-    Check,
-    Dependencies,
-    Health,
-    LatestDenial,
-)
 from acme_manager.services.health.wiring import make_health
 from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.issuers.issuers import Issuers
@@ -90,10 +80,17 @@ from acme_manager.services.private_ca.administration import PrivateCas
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.renewal.renewals import Renewals
 from acme_manager.services.renewal.wiring import make_renewals
+from acme_manager.services.revocation.wiring import make_revocations
 from acme_manager.services.runtime.background_tasks import Duties, WorkerRuns
 from acme_manager.services.runtime.dependencies import Base, NodeContext
 from acme_manager.services.runtime.jobs import Jobs
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import (
+    Check,
+    Dependencies,
+    Health,
+    LatestDenial,
+)
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.dirty_log import ChangeNotes
 from acme_manager.services.state.startup import Start
 from acme_manager.services.state.state import State

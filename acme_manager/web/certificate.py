@@ -38,7 +38,7 @@ from acme_manager.errors import (
 from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
 from acme_manager.services.catalogue.views import CatalogueEntry, Timeline
-from acme_manager.services.certificates.versions import CertificateVersion, distinct
+from acme_manager.services.certificate_store.versions import CertificateVersion, distinct
 from acme_manager.storage.records import in_time
 from acme_manager.util.concurrency import together
 from acme_manager.web.approvals import rows_for, visible_queue

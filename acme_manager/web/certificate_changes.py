@@ -53,8 +53,8 @@ from acme_manager.errors import (
 )
 from acme_manager.services.access.host_access import HostToken, can_request
 from acme_manager.services.catalogue.views import CatalogueQuery
-from acme_manager.services.certificates.checks import read_names
 from acme_manager.services.certificates.choices import Choices
+from acme_manager.services.preflight.validation import read_names
 from acme_manager.web.approvals import purpose_of, queue_for_approval
 from acme_manager.web.certificates import effective_challenge
 from acme_manager.web.forms import Form, based_on, check_basis, form_page, submitted

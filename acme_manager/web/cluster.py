@@ -17,7 +17,7 @@ from acme_manager.api.system import WorkerAnswer
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.sizes import shortened
 from acme_manager.errors import Conflict, NotFound
-from acme_manager.services.health.readiness import trouble_of
+from acme_manager.services.runtime.readiness import trouble_of
 from acme_manager.web.forms import Form, form_page, submitted
 from acme_manager.web.page import go_to, page, page_or_json
 from acme_manager.web.viewer import Viewer, find_viewer

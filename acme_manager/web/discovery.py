@@ -23,8 +23,8 @@ from acme_manager.domain.times import rfc3339
 from acme_manager.domain.titles import address
 from acme_manager.domain.token import Scope
 from acme_manager.services.catalogue.row import WEAKNESSES
+from acme_manager.services.catalogue.weaknesses import weaknesses_of
 from acme_manager.services.discovery.inventory import SeenCertificate
-from acme_manager.services.discovery.weaknesses import weaknesses_of
 from acme_manager.util.concurrency import Gently
 from acme_manager.util.pki_files import PkiFile
 from acme_manager.web.filters import moment

@@ -24,7 +24,7 @@ from acme_manager.domain.times import rfc3339
 from acme_manager.domain.titles import of_certificate
 from acme_manager.services.catalogue.row import LIFETIMES, NOTHING, WEAKNESSES, CatalogueRow
 from acme_manager.services.catalogue.views import CryptoInventory
-from acme_manager.services.discovery.weaknesses import count_weaknesses
+from acme_manager.services.catalogue.weaknesses import count_weaknesses
 from acme_manager.util.concurrency import Checkpoints
 from acme_manager.web.page import csv_file, go_to, page_or_json, queried_number
 from acme_manager.web.viewer import Viewer, find_viewer

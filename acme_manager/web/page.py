@@ -31,7 +31,7 @@ from acme_manager.errors import (
     RateLimited,
     StillStarting,
 )
-from acme_manager.services.health.readiness import trouble_of
+from acme_manager.services.runtime.readiness import trouble_of
 from acme_manager.util.concurrency import leaves
 from acme_manager.web.menu import help_for, menu_of
 from acme_manager.web.templates import SAID, render

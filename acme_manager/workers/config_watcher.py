@@ -25,7 +25,7 @@ from acme_manager.observability.recent_warnings import memory
 from acme_manager.services.access.api_keys import KnownReplacements, ReplacedKeys
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.settings import Follower, Reconfigurable, Settings, reconfigure
+from acme_manager.services.settings import Follower, Reconfigurable, Settings, reconfigure
 from acme_manager.storage.vault import VaultStorage
 from acme_manager.util.concurrency import Bell
 

@@ -16,9 +16,9 @@ from prometheus_client import Histogram
 
 from acme_manager.domain.names import load_public_suffixes
 from acme_manager.observability.metrics import PREFIX
-from acme_manager.services.health.readiness import Findings, Health
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import Findings, Health
+from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import Bell
 from acme_manager.util.systemd import Systemd
 

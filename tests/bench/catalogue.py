@@ -27,7 +27,7 @@ from acme_manager.services.catalogue.views import CatalogueQuery, corrected
 from acme_manager.services.discovery.inventory import Sightings
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from tests.bench import machine
 from tests.bench.figures import say, spread, table

@@ -17,7 +17,7 @@ from acme_manager.domain.names import Identifier, parse_identifier
 from acme_manager.domain.rate_limits import PRESETS
 from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, Problem
 from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from tests.fakes.limits import DAY, HOUR, LetsEncrypt
 from tests.fakes.single_node import SingleNode
 

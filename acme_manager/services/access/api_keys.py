@@ -15,7 +15,7 @@ from acme_manager.config.model import Config
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import Unavailable
 from acme_manager.ports.storage import Storage
-from acme_manager.services.runtime.settings import Reconfigurable, Settings
+from acme_manager.services.settings import Reconfigurable, Settings
 from acme_manager.storage import keys
 
 NAMELESS = "common.api_key_hash"  # the purpose of a key that has none

@@ -18,7 +18,7 @@ from acme_manager.domain.certificate import OWNER
 from acme_manager.domain.team import Team
 from acme_manager.services.access.teams import Teams
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.stored_entries import StoredEntries
+from acme_manager.services.runtime.stored_entries import StoredEntries
 from acme_manager.services.state.tables import Entries
 from acme_manager.storage import keys
 

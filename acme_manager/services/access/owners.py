@@ -9,7 +9,7 @@ import attrs
 from acme_manager.domain.certificate import OWNER
 from acme_manager.domain.confusables import likeness, lookalike, lookalikes
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 
 

@@ -20,6 +20,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import OWNER, RESERVED, Certificate
+from acme_manager.domain.complaints import Complaints
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.names import bare_patterns
 from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern
@@ -53,7 +54,6 @@ from acme_manager.services.access.token_lifetime import allowed_days, check_life
 from acme_manager.services.access.token_updates import ALL_FIELDS, with_current_values
 from acme_manager.services.access.token_writer import TokenWriter, places_of
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.certificates.checks import Complaints
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import KeyedLocks, aside, together

@@ -32,7 +32,7 @@ from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import InvalidRequest, RecordTooLarge
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.tables import Entries
 from acme_manager.storage import keys

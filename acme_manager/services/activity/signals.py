@@ -14,9 +14,9 @@ from itertools import takewhile
 
 import trio
 
+from acme_manager.domain.clock_skew import CLOCK
 from acme_manager.ports.cluster import RingPort
 from acme_manager.services.activity import fetches
-from acme_manager.services.health.clock import CLOCK
 from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Waits

@@ -9,11 +9,11 @@ from acme_manager.services.activity.counters import Counters
 from acme_manager.services.activity.fetches import Fetches
 from acme_manager.services.activity.host_reports import HOSTS, HostRecords, Reports
 from acme_manager.services.activity.long_poll import Changes
+from acme_manager.services.activity.node_status import NodeWatch
 from acme_manager.services.activity.plain_http import PlainHttp
 from acme_manager.services.activity.signals import Signals
 from acme_manager.services.discovery.inventory import Sightings
 from acme_manager.services.discovery.wiring import make_sightings
-from acme_manager.services.health.node_status import NodeWatch
 from acme_manager.services.runtime.background_tasks import WorkerRuns
 from acme_manager.services.runtime.dependencies import Base
 

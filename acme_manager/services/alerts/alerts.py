@@ -42,7 +42,7 @@ from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.hosts import Host, Hosts
 from acme_manager.services.catalogue.views import CatalogueEntry, Overview
-from acme_manager.services.certificates.shared_names import SharedNames
+from acme_manager.services.certificate_store.shared_names import SharedNames
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.inventory import Sightings
 from acme_manager.services.limits.budgets import Budgets, report

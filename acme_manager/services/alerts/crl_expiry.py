@@ -11,9 +11,9 @@ from acme_manager.domain.condition import Tone
 from acme_manager.domain.forecast import Outage
 from acme_manager.domain.installed_crl import describe_expiry
 from acme_manager.domain.request import listed
+from acme_manager.domain.runbook_alerts import known_trouble
 from acme_manager.domain.titles import address
 from acme_manager.services.activity.host_reports import HostReport
-from acme_manager.services.alerts.system import known_trouble
 from acme_manager.services.catalogue.host_crls import HostCrl, is_stuck
 from acme_manager.services.catalogue.hosts import Host, host_trouble
 

@@ -21,6 +21,7 @@ from acme_manager.domain.host_report import HostUse
 from acme_manager.domain.issued import others_of
 from acme_manager.domain.rate_limits import Exempt, Limit, LimitKind
 from acme_manager.domain.renewal_plan import life_of
+from acme_manager.domain.runbook_alerts import known_trouble
 from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.domain.titles import address, of_certificate
 from acme_manager.domain.token import Token, end_of
@@ -29,7 +30,7 @@ from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.fetches import Fetches
 from acme_manager.services.activity.host_reports import QUIET, HostReport, Reports
 from acme_manager.services.alerts.crl_expiry import crl_outages, explain_crl_outage
-from acme_manager.services.alerts.system import Surroundings, halting, known_trouble
+from acme_manager.services.alerts.system import Surroundings, halting
 from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.hosts import host_trouble, requested_by, shows_deleted
 from acme_manager.services.limits.budgets import Budgets

@@ -17,10 +17,10 @@ from acme_manager.domain.forecast import NOTHING, Forecast
 from acme_manager.domain.host_report import advice_on
 from acme_manager.domain.names import zone_of
 from acme_manager.domain.request import listed
+from acme_manager.domain.runbook_alerts import known_trouble
 from acme_manager.domain.times import parse_time
 from acme_manager.domain.titles import title_of
 from acme_manager.services.alerts.crl_expiry import crl_troubles
-from acme_manager.services.alerts.system import known_trouble
 from acme_manager.services.catalogue.hosts import Host, HostCertificate
 from acme_manager.services.catalogue.views import CatalogueEntry, Overview
 from acme_manager.services.discovery.inventory import News

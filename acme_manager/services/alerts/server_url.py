@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 from typing_extensions import override
 
 from acme_manager.ports.cluster import Cluster
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 
 
 def server_url(settings: Settings, cluster: Cluster) -> str:

@@ -20,23 +20,24 @@ from acme_manager.domain.condition import Tone
 from acme_manager.domain.rate_limits import LimitKind
 from acme_manager.domain.request import listed
 from acme_manager.domain.runbook import entry_of, runbook
+from acme_manager.domain.runbook_alerts import as_sentence, known_trouble
 from acme_manager.domain.titles import address
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import Warned
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.ring.seeds import parse_seed
+from acme_manager.services.activity.node_status import NodeWatch
 from acme_manager.services.activity.plain_http import PlainHttp
 from acme_manager.services.alerts.identities import identity_alerts
 from acme_manager.services.backup.backup import LatestBackup
 from acme_manager.services.certificates.identity_scan import IdentityReports
-from acme_manager.services.health.node_status import NodeWatch
-from acme_manager.services.health.readiness import Dependencies, Health, LatestDenial, trouble_of
 from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings
 from acme_manager.services.limits.budgets import IssuerBudget
 from acme_manager.services.renewal.ari import MovedWindows
 from acme_manager.services.runtime.background_tasks import WorkerRuns
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import Dependencies, Health, LatestDenial, trouble_of
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import Entries
 from acme_manager.storage.embedded.decisions import CLUSTER, is_about
 
@@ -91,7 +92,7 @@ def _leader(around: Surroundings, *, for_owner: bool = False) -> Iterator[Troubl
         yield known_trouble(key, why.runbook_key, "This node", why=why, tone=Tone.BAD, for_owner=for_owner)
         return
     runbook_key = "cluster without storage" if isinstance(why, StorageUnavailable) else why.runbook_key or "cluster"
-    detail = f"{_sentence(why)} {_READ_ONLY}"
+    detail = f"{as_sentence(why)} {_READ_ONLY}"
     yield known_trouble(LEADER, runbook_key, why=detail, tone=Tone.BAD, page="cluster", for_owner=for_owner)
 
 
@@ -99,8 +100,8 @@ def _store(around: Surroundings, *, for_owner: bool) -> Iterator[Trouble]:
     wrong = around.health.latest.get("storage")
     if wrong:
         detail = (
-            f"{_sentence(wrong)} Until storage works again, no certificate can be saved, and server-generated private "
-            "keys can't be downloaded. Only certificates in this node's memory can be downloaded."
+            f"{as_sentence(wrong)} Until storage works again, no certificate can be saved, and server-generated "
+            "private keys can't be downloaded. Only certificates in this node's memory can be downloaded."
         )
         denial = around.storage_denial()
         runbook_key = denial.runbook_key if denial else "storage"
@@ -170,7 +171,7 @@ def _leads_elsewhere(around: Surroundings) -> bool:
 
 def _dependencies(around: Surroundings) -> Iterator[Trouble]:
     if _leads_elsewhere(around):
-        detail = f"{_sentence(around.cluster.why_not())} Write requests to this node fail."
+        detail = f"{as_sentence(around.cluster.why_not())} Write requests to this node fail."
         yield known_trouble("leader elsewhere", "forwarding", why=detail, page="cluster")
     for part, wrong in around.dependencies.all().items():
         if wrong and wrong != _storage_without(around):
@@ -275,31 +276,3 @@ def leaderless(around: Surroundings) -> Trouble | None:
 def own_troubles(around: Surroundings) -> Sequence[Trouble]:
     """Return what only this node can know about itself."""
     return [*_dependencies(around), *_configuration(around), *_plain_http(around)]
-
-
-def known_trouble(
-    key: str,
-    runbook_key: str,
-    *names: str,
-    why: object = "",
-    tone: Tone = Tone.WARN,
-    for_owner: bool = False,
-    **more: Any,
-) -> Trouble:
-    """Return an alert with the title and advice of a runbook entry. `names` go into the title, `why` before the advice.
-
-    With `for_owner`, the advice is the one for users who don't administer the server, if the entry has such advice.
-    """
-    entry = entry_of(runbook_key)
-    advice = entry.user_advice if for_owner and entry.user_advice else entry.standing
-    detail = f"{_sentence(why)} {advice}".strip()
-    return Trouble(key=key, tone=tone, title=entry.about(*names), detail=detail, runbook_key=runbook_key, **more)
-
-
-def _sentence(text: object) -> str:
-    words = str(text).strip()
-    if not words:
-        return ""
-    first = words.partition(" ")[0]
-    words = words[0].upper() + words[1:] if first.isalpha() else words
-    return words if words.endswith((".", "!", "?")) else f"{words}."

@@ -8,8 +8,8 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts import Trouble
 from acme_manager.domain.request import listed
 from acme_manager.domain.restrictions import allows_issuer
+from acme_manager.domain.runbook_alerts import known_trouble
 from acme_manager.domain.token import Scope, Token, has_expired
-from acme_manager.services.alerts.system import known_trouble
 from acme_manager.services.runtime.dependencies import Base
 
 

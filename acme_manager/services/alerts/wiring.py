@@ -12,8 +12,8 @@ from acme_manager.services.alerts.forecasts import Forecasts
 from acme_manager.services.alerts.server_url import ManualUrlMetric
 from acme_manager.services.alerts.system import Surroundings
 from acme_manager.services.catalogue.wiring import CatalogueServices
+from acme_manager.services.certificate_store.shared_names import SharedNames
 from acme_manager.services.certificates.identity_scan import IdentityReports
-from acme_manager.services.certificates.shared_names import SharedNames
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.limits.budgets import Budgets

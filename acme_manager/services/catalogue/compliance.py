@@ -32,8 +32,8 @@ from acme_manager.services.audit.log import Audit
 from acme_manager.services.audit.segments import Verdict as ChainVerdict
 from acme_manager.services.catalogue.catalogue import Catalogue
 from acme_manager.services.catalogue.row import CatalogueRow
-from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.discovery.weaknesses import counts_in_reports
+from acme_manager.services.catalogue.weaknesses import counts_in_reports
+from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import Gently, lone_error, together

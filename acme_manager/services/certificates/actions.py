@@ -45,12 +45,12 @@ from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.access.authorization import Authorization
-from acme_manager.services.certificates import changes
-from acme_manager.services.certificates.checks import check_certificate_params, check_new_key, check_reach, read_names
 from acme_manager.services.certificates.reading import ReadableCertificates
 from acme_manager.services.limits.rate_limits import RateLimits
+from acme_manager.services.orders import changes
 from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.orders.records import OrderRecord
+from acme_manager.services.preflight.validation import check_certificate_params, check_new_key, check_reach, read_names
 from acme_manager.services.runtime.jobs import Job, Work
 
 T = TypeVar("T")

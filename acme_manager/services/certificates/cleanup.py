@@ -34,7 +34,7 @@ from acme_manager.errors import (
 from acme_manager.observability.metrics import from_zero
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage, VersionInfo
-from acme_manager.services.certificates.revocation import Revoker
+from acme_manager.services.revocation.revocation import Revoker
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys

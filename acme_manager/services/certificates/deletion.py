@@ -33,12 +33,12 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import Step
 from acme_manager.services.activity.attempts import DELETED
-from acme_manager.services.certificates import changes
+from acme_manager.services.certificate_store.versions import CertificateVersion, ReadVersion, may_be_in_use
 from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.checks import check_reach
-from acme_manager.services.certificates.revocation import NOT_REVOKED, Revocations, has_refused
-from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion, may_be_in_use
+from acme_manager.services.orders import changes
 from acme_manager.services.orders.issuing import Issuing
+from acme_manager.services.preflight.validation import check_reach
+from acme_manager.services.revocation.revocation import NOT_REVOKED, Revocations, has_refused
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.jobs import Job, Work
 from acme_manager.storage import keys

@@ -31,7 +31,7 @@ from acme_manager.domain.request import listed
 from acme_manager.domain.validation import unrequested_identities
 from acme_manager.errors import AcmeManagerError, InvalidRequest
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.revocation.revocation import Revocations
 from acme_manager.services.runtime.background_tasks import Figures, within
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.tables import Entries

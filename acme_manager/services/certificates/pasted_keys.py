@@ -22,7 +22,7 @@ from acme_manager.domain.disclosure import Disclosure, key_of
 from acme_manager.domain.times import milliseconds
 from acme_manager.errors import OperationInProgress, StaleVersion, StorageDenied
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.certificates.revocation import Revocations
+from acme_manager.services.revocation.revocation import Revocations
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys

@@ -40,10 +40,10 @@ from acme_manager.errors import (
 from acme_manager.services.access.approvals import RETENTION, Approvals
 from acme_manager.services.access.sessions import Sessions
 from acme_manager.services.audit.log import Audit
-from acme_manager.services.certificates import changes
 from acme_manager.services.certificates.actions import Certificates
+from acme_manager.services.orders import changes
 from acme_manager.services.runtime.dependencies import Base
-from acme_manager.services.state.stored_entries import StoredEntries
+from acme_manager.services.runtime.stored_entries import StoredEntries
 from acme_manager.storage import keys
 
 PREFIX = "queued-request/"

@@ -18,8 +18,8 @@ from acme_manager.domain.keys import has_wrong_version, parse_csr
 from acme_manager.domain.names import Identifier, as_stored, bare_name, names_at_once
 from acme_manager.errors import CertificateNotFound, InvalidRequest, StorageUnavailable, Unavailable
 from acme_manager.services.activity.attempts import Attempts
-from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.certificates.versions import CertificateVersion, distinct
+from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.versions import CertificateVersion, distinct
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Gently, together

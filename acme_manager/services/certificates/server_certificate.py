@@ -23,8 +23,8 @@ from acme_manager.domain.names import parse_identifier, parse_san
 from acme_manager.errors import AcmeManagerError, IssuanceFailed
 from acme_manager.observability.deduplication import Told
 from acme_manager.services.certificates.actions import SERVER, Certificates
-from acme_manager.services.health.readiness import Findings
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from acme_manager.util.backoff import Pauses
 from acme_manager.util.concurrency import Bell

@@ -6,9 +6,9 @@ import attrs
 
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.access.wiring import AccessServices
-from acme_manager.services.activity.attempts import IssuanceProgress
 from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.audit.log import Audit
+from acme_manager.services.certificate_store.shared_names import SharedNames
 from acme_manager.services.certificates.actions import Certificates, ClientOrders
 from acme_manager.services.certificates.choices import RequestChoices
 from acme_manager.services.certificates.cleanup import Cleanup, StorageSurvey, rules_of
@@ -16,11 +16,9 @@ from acme_manager.services.certificates.deletion import Removal
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.pasted_keys import PastedKeys
 from acme_manager.services.certificates.queued_requests import QueuedRequests
-from acme_manager.services.certificates.revocation import Revocations, Revoker, Unrevoked
-from acme_manager.services.certificates.shared_names import SharedNames
-from acme_manager.services.certificates.versions import RevokedSerials, Versions
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.issuing import Issuing
+from acme_manager.services.revocation.revocation import Revoker
 from acme_manager.services.runtime.dependencies import Base
 
 _INTERVAL = 60.0  # seconds; a run with nothing to do reads one record or folder
@@ -39,17 +37,6 @@ class CertificateServices:
     pasted_keys: PastedKeys
     queued_requests: QueuedRequests
     shared_names: SharedNames
-
-
-def make_revocations(base: Base, progress: IssuanceProgress) -> Revocations:
-    """Make what revokes, and goes on with what a CA has not revoked yet."""
-    revoked = RevokedSerials(base.ring, base.clock)
-    revoker = Revoker(base=base, progress=progress, revoked=revoked)
-    unrevoked = Unrevoked(base=base, revoke=revoker.revoke)
-    unrevoked.measure()
-    revocations = Revocations(revoker=revoker, versions=Versions(base=base, revoked=revoked), unrevoked=unrevoked)
-    base.duties.leading.every(_INTERVAL, "revocations", revocations.run_once)
-    return revocations
 
 
 def make_certificates(

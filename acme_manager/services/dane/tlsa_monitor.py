@@ -21,6 +21,7 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.condition import Tone
 from acme_manager.domain.labels import split_labels
 from acme_manager.domain.request import listed
+from acme_manager.domain.runbook_alerts import known_trouble
 from acme_manager.domain.titles import of_certificate, title_of
 from acme_manager.domain.tlsa import (
     HTTPS_PORT,
@@ -34,8 +35,7 @@ from acme_manager.domain.tlsa import (
 )
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.alerts.system import known_trouble
-from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.orders.key_reuse import KeyDecision, KeyReuse
 from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.services.runtime.dependencies import Base

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.dane.tlsa_monitor import CHECK_INTERVAL_SECONDS, TlsaMonitor
 from acme_manager.services.orders.key_reuse import KeyReuse
 from acme_manager.services.runtime.dependencies import Base

@@ -1,1 +1,1 @@
-"""Health checks and monitors of this node, and its readiness probe."""
+"""Health checks and monitors of this node and its issuers."""

@@ -16,11 +16,11 @@ from acme_manager.errors import ConfigInvalid, Rejected
 from acme_manager.plugin_runner import LastRun
 from acme_manager.services.health import monitors
 from acme_manager.services.health.clock import ClockWatch, StorageClock
-from acme_manager.services.health.readiness import (
+from acme_manager.services.runtime.dependencies import Base, NodeContext
+from acme_manager.services.runtime.readiness import (
     Findings,
     Look,
 )
-from acme_manager.services.runtime.dependencies import Base, NodeContext
 from acme_manager.storage.login import SecretIdLife
 
 _SHORT_INTERVAL = 10.0  # for looks that ask nobody

@@ -10,17 +10,14 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.domain.clock_skew import SKEW, ClockSteps
+from acme_manager.domain.clock_skew import CLOCK, SKEW, ClockSteps
 from acme_manager.domain.times import span
 from acme_manager.ports.cluster import RingPort
-from acme_manager.services.health.readiness import Findings
+from acme_manager.services.runtime.readiness import Findings
 from acme_manager.services.state.tables import Fact
 from acme_manager.util.clock import SystemClock
 
 _log = structlog.get_logger(__name__)
-
-
-CLOCK = "clock"  # the fact that has what a node's clock shows, in Unix seconds
 _TELL_EVERY = 60.0  # seconds between two of these
 _SHAPE = re.compile(rb"\d{1,11}")
 _FRESH = 180.0  # seconds for which one counts: then its node is gone, or too busy

@@ -18,8 +18,8 @@ from acme_manager.config.model import Config, Flags
 from acme_manager.config.warnings import trusted_files
 from acme_manager.domain.token import SOON, ends_soon
 from acme_manager.ports.clock import Clock
-from acme_manager.services.health.readiness import Findings
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.settings import Settings
 from acme_manager.util.files import state_of_files
 from acme_manager.util.pki_files import PkiFile, leaf_first
 

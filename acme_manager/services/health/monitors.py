@@ -20,9 +20,9 @@ from acme_manager.domain.token import ends_soon
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.ring.seeds import SeedLookup, parse_seed
-from acme_manager.services.health.node_status import NodeWatch
-from acme_manager.services.health.readiness import Findings
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.activity.node_status import NodeWatch
+from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.settings import Settings
 from acme_manager.storage.login import SecretIdLife
 
 ABSENT = 86400.0  # seconds for which a member is missing; a host that was invited may take some time

@@ -10,11 +10,13 @@ import attrs
 from acme_manager.services.activity.signals import CLUSTER
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.backup.backup import LatestBackup
-from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.health import monitors
 from acme_manager.services.health.checks import Plugins, ProviderWatch
+from acme_manager.services.health.issuers import IssuerHealth
 from acme_manager.services.health.monitors import ABSENT, ROLLOUT, Lasting
-from acme_manager.services.health.readiness import (
+from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.readiness import (
     Check,
     Dependencies,
     Findings,
@@ -25,8 +27,6 @@ from acme_manager.services.health.readiness import (
     describe_ring,
     in_time,
 )
-from acme_manager.services.issuers.health import IssuerHealth
-from acme_manager.services.runtime.dependencies import Base
 
 _MONITOR_INTERVAL_SECONDS = 60.0
 _HEALTH_INTERVAL = 5.0  # seconds; pages show the latest result

@@ -31,7 +31,7 @@ from acme_manager.http01.webroot import Webroot
 from acme_manager.ports.challenges import Challenge, Solver, Trace
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import KeyedLocks, arrives
 
 

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 from acme_manager.domain.clock_skew import waits
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.health.readiness import Findings
+from acme_manager.services.runtime.readiness import Findings
 from acme_manager.services.state.tables import Entries
 from acme_manager.util.concurrency import Gently
 

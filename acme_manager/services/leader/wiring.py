@@ -41,7 +41,18 @@ def make_leader_parts(
     """Make what keeps storage and the shared map equal."""
     context, ring, duties = base.context, base.ring, base.duties
     rollbacks = StorageRollbacks(ring, context.clock)
-    picture = Picture(base=base, notes=base.dirty_log)
+
+    def has_active_jobs() -> bool:
+        return any(not base.jobs.delayed(key) for key in base.jobs.running())
+
+    picture = Picture(
+        storage=base.storage,
+        prefix=base.prefix,
+        state=base.state,
+        cluster=ring,
+        has_active_jobs=has_active_jobs,
+        notes=base.dirty_log,
+    )
     reconciler = Reconciler(
         base=base,
         lifecycle=lifecycle,

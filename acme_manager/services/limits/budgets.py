@@ -27,7 +27,7 @@ from acme_manager.errors import AcmeManagerError, BudgetSpent, IssuanceFailed, I
 from acme_manager.observability.metrics import PREFIX
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import Entries
 
 _log = structlog.get_logger(__name__)

@@ -32,7 +32,7 @@ from acme_manager.notifiers.send import (
 )
 from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.ports.clock import Clock
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 
 _log = structlog.get_logger(__name__)
 

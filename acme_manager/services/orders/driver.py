@@ -30,11 +30,11 @@ from acme_manager.errors import (
 from acme_manager.ports.challenges import Challenge, Solver, Trace
 from acme_manager.ports.issuance import IssuedChain, Issuer, OrderRequest, PlacedOrder, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.certificates import changes
+from acme_manager.services.orders import changes
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.runtime.jobs import InterimAnswer, Job
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import background
 
 _log = structlog.get_logger(__name__)

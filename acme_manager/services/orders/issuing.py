@@ -51,9 +51,9 @@ from acme_manager.errors import (
 from acme_manager.plugin_runner import PluginFailed
 from acme_manager.ports.issuance import IssuedChain, Issuer, PlacedOrder, Step
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
-from acme_manager.services.certificates import changes
-from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.limits.budgets import Budgets
+from acme_manager.services.orders import changes
 from acme_manager.services.orders.driver import Order, OrderAtCa
 from acme_manager.services.orders.fallback import Fallback
 from acme_manager.services.orders.key_reuse import KeyReuse

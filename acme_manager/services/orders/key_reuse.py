@@ -19,7 +19,7 @@ from acme_manager.domain.keys import (
 )
 from acme_manager.domain.request import Reason
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.state.state import State
 
 _log = structlog.get_logger(__name__)

@@ -20,10 +20,10 @@ from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, Re
 from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
-from acme_manager.services.certificates.revocation import Revocations
-from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.certificates.versions import ReadVersion
+from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.versions import ReadVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecords
+from acme_manager.services.revocation.revocation import Revocations
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
 from acme_manager.util.backoff import Pauses

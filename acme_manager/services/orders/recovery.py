@@ -7,7 +7,7 @@ import enum
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import split_chain
 from acme_manager.errors import AcmeManagerError
-from acme_manager.services.certificates import changes
+from acme_manager.services.orders import changes
 from acme_manager.services.orders.records import OrderRecord
 
 

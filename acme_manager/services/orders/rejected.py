@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from acme_manager.domain.certificate import StoredCertificate
 from acme_manager.domain.keys import split_chain
 from acme_manager.errors import AcmeManagerError, StorageUnavailable
-from acme_manager.services.certificates.revocation import NOT_REVOKED, Revocations
-from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion, facts_of
+from acme_manager.services.certificate_store.versions import CertificateVersion, ReadVersion, facts_of
 from acme_manager.services.orders.records import OrderRecord
+from acme_manager.services.revocation.revocation import NOT_REVOKED, Revocations
 
 _log = structlog.get_logger(__name__)
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from acme_manager.ports.acme_clients import AcmeClients
 from acme_manager.services.activity.attempts import Attempts, IssuanceProgress
 from acme_manager.services.activity.host_reports import Reports
-from acme_manager.services.certificates.revocation import Revocations
-from acme_manager.services.certificates.store import BeforeNew, CertificateStore
+from acme_manager.services.certificate_store.store import BeforeNew, CertificateStore
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.fallback import Fallback
 from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.orders.key_reuse import KeyReuse
 from acme_manager.services.orders.open_orders import LeftRecords, OpenOrders
 from acme_manager.services.orders.records import OrderRecords, Spool
+from acme_manager.services.revocation.revocation import Revocations
 from acme_manager.services.runtime.dependencies import Base
 
 

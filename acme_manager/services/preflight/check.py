@@ -28,9 +28,8 @@ from acme_manager.http01.reachability import LeadsHere, leads_here
 from acme_manager.ports.issuance import Step
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.activity.attempts import ISSUED, Attempts
-from acme_manager.services.certificates.checks import read_names
-from acme_manager.services.certificates.shared_names import shared_names
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.shared_names import shared_names
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.preflight.dns import look_at_caa, look_at_challenge, look_at_dnssec, look_at_persist
 from acme_manager.services.preflight.request import (
@@ -48,6 +47,7 @@ from acme_manager.services.preflight.request import (
     look_at_profile,
     look_at_spelling,
 )
+from acme_manager.services.preflight.validation import read_names
 from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import aside, together

@@ -35,10 +35,10 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import IssuerFacts
 from acme_manager.services.access.authorization import Authorization
-from acme_manager.services.certificates.checks import check_days, check_key, check_name
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import Issuers
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.preflight.validation import check_days, check_key, check_name
+from acme_manager.services.settings import Settings
 
 _MOST_NEW = 5  # domains to look for similar ones to
 

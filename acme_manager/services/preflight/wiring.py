@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from acme_manager.services.access.authorization import Authorization
 from acme_manager.services.activity.attempts import Attempts
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.preflight.check import ChallengesAhead, Preflight
 from acme_manager.services.runtime.dependencies import Base

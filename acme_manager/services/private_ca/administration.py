@@ -22,16 +22,16 @@ from acme_manager.domain.renewal_plan import life_of
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import Trust
-from acme_manager.services.certificates.revocation import Revocations
-from acme_manager.services.certificates.revoked_keys import require_new_key
-from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.health.readiness import Findings
+from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.private_ca.builtin_ca import HouseCa, add_root, ending_lists, house_ca
 from acme_manager.services.private_ca.engine_ca import EngineCa
 from acme_manager.services.private_ca.publication import Published, stored_certificate
 from acme_manager.services.private_ca.recovery import RestoredRevocations
+from acme_manager.services.revocation.revocation import Revocations
+from acme_manager.services.revocation.revoked_keys import require_new_key
 from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.readiness import Findings
 from acme_manager.storage.pki import PkiEngine
 from acme_manager.util.concurrency import Bell
 

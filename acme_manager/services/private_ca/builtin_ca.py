@@ -28,11 +28,11 @@ from acme_manager.domain.private_ca import (
 from acme_manager.domain.token import ends_soon
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.storage import Storage
-from acme_manager.services.health.readiness import Findings
 from acme_manager.services.issuers.private_ca_roles import set_distribution_point, write_roles
 from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.services.runtime.dependencies import Base
+from acme_manager.services.runtime.readiness import Findings
 from acme_manager.storage.keys import HOUSE_CA
 from acme_manager.storage.pki import PkiEngine
 from acme_manager.storage.records import Records

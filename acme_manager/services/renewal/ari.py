@@ -35,10 +35,10 @@ from acme_manager.observability.metrics import PREFIX, from_zero
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.ports.issuance import RenewalInfo
-from acme_manager.services.certificates.revoked_keys import require_new_key
-from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.issuers.issuers import Issuers
+from acme_manager.services.revocation.revoked_keys import require_new_key
 from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.runtime.queues import AtEachCa

@@ -19,7 +19,7 @@ from acme_manager.domain.go_json import Line, encode
 from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Policy, RenewalPlan, RenewalState, plan
 from acme_manager.domain.times import from_milliseconds, rfc3339
 from acme_manager.ports.clock import Clock
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import let_go
 

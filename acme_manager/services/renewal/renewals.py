@@ -40,7 +40,7 @@ from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.renewal.ari import AriPolling
 from acme_manager.services.renewal.plans import Plans
 from acme_manager.services.runtime.queues import Agenda, Backlog, IssuerQueue
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Bell, Gently, background
 

@@ -6,9 +6,9 @@ from functools import partial
 
 import attrs
 
+from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.certificates.actions import Certificates
-from acme_manager.services.certificates.store import CertificateStore
-from acme_manager.services.certificates.versions import RevokedSerials
 from acme_manager.services.limits.budgets import Budgets
 from acme_manager.services.renewal.ari import AriPolling, CrlWorker, note_moved
 from acme_manager.services.renewal.plans import Plans

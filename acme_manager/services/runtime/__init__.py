@@ -1,1 +1,1 @@
-"""The runtime that all services share: dependencies, background tasks, jobs, queues and settings."""
+"""The runtime that all services share: dependencies, background tasks, jobs, queues and readiness."""

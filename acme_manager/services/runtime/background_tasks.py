@@ -21,7 +21,7 @@ from acme_manager.domain.times import from_milliseconds, milliseconds
 from acme_manager.errors import AcmeManagerError, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import RingPort
-from acme_manager.services.health.readiness import Dependencies, Look
+from acme_manager.services.runtime.readiness import Dependencies, Look
 from acme_manager.services.state.tables import Entries
 from acme_manager.util.concurrency import Bell
 

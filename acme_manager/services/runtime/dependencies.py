@@ -20,7 +20,7 @@ from acme_manager.services.issuers.health import IssuerFindings
 from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.runtime.background_tasks import Duties
 from acme_manager.services.runtime.jobs import Jobs
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.dirty_log import ChangeNotes
 from acme_manager.services.state.state import State
 from acme_manager.storage.guarded import GuardedStorage

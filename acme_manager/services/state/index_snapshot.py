@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -21,9 +21,11 @@ import trio
 from acme_manager.domain import formats
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.errors import AcmeManagerError, StaleVersion, StorageDenied
+from acme_manager.ports.cluster import Cluster
+from acme_manager.ports.storage import Storage
 from acme_manager.ring.storage_guard.identity import identity_from_json
-from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.dirty_log import ChangeNotes, new_name, removable
+from acme_manager.services.state.state import State
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import aside, together
 
@@ -87,7 +89,11 @@ class Picture:
     that: a leader that ends between any two steps leaves a picture that is whole.
     """
 
-    base: Base
+    storage: Storage
+    prefix: str
+    state: State
+    cluster: Cluster
+    has_active_jobs: Callable[[], bool]
     notes: ChangeNotes
     _layers: Sequence[Layer] = attrs.field(default=(), init=False)
     _keys_in: dict[str, Collection[str]] = attrs.field(factory=dict, init=False)  # keys in all but the first, by ID
@@ -98,14 +104,14 @@ class Picture:
 
     async def everything(self) -> StorageContent:
         """Return the paths of all secrets, without using the picture."""
-        prefix = self.base.prefix
-        return StorageContent(unread=await self.base.storage.list(prefix, skip=keys.ours_prefix(prefix)))
+        prefix = self.prefix
+        return StorageContent(unread=await self.storage.list(prefix, skip=keys.ours_prefix(prefix)))
 
     async def read(self) -> StorageContent | None:
         """Return the picture, and what has to be read besides; None if there is none that can be trusted."""
         while True:
             try:
-                head = await self.base.storage.get_current(self.head_path)  # from here on, nothing older is read
+                head = await self.storage.get_current(self.head_path)  # from here on, nothing older is read
             except StorageDenied:
                 return None  # a policy that names each record
             if head.value is None or not head.value.get("layers"):
@@ -115,7 +121,7 @@ class Picture:
                 found = await self._read(head.value)
             except ValueError as error:
                 trouble = str(error)
-            if (await self.base.storage.get(self.head_path)).version == head.version:
+            if (await self.storage.get(self.head_path)).version == head.version:
                 break
             # A leader has just replaced it, and removed what it no longer needs.
         if trouble:
@@ -152,12 +158,12 @@ class Picture:
 
     async def identity(self) -> str:
         """Return the identity of storage; empty if older releases can still lead the cluster."""
-        record = (await self.base.storage.get(keys.IDENTITY.at(self.base.prefix))).value
+        record = (await self.storage.get(keys.IDENTITY.at(self.prefix))).value
         identity = None if record is None else identity_from_json(record)
         return identity.id if identity is not None and identity.format >= formats.PICTURE else ""
 
     async def _part(self, layer: str, number: int) -> Mapping[str, bytes]:
-        record = (await self.base.storage.get(self.part_path(layer, number))).value
+        record = (await self.storage.get(self.part_path(layer, number))).value
         if record is None:
             raise ValueError(f"part {number} of layer {layer} is missing")
         text = str(record.get("entries"))
@@ -165,22 +171,22 @@ class Picture:
 
     def path_of(self, key: str) -> str:
         """Return the path of the certificate with that key."""
-        return f"{keys.clean_prefix(self.base.prefix)}/{key}"
+        return f"{keys.clean_prefix(self.prefix)}/{key}"
 
     @property
     def head_path(self) -> str:
         """The path of the head."""
-        return keys.PICTURE_HEAD.at(self.base.prefix)
+        return keys.PICTURE_HEAD.at(self.prefix)
 
     def part_path(self, layer: str, number: int) -> str:
         """Return the path of a part of a layer."""
-        return keys.PICTURE_PART.at(self.base.prefix, layer, str(number))
+        return keys.PICTURE_PART.at(self.prefix, layer, str(number))
 
     @contextmanager
     def following(self, term: int) -> Iterator[None]:
         """Take note of what changes in the shared map while the block runs, which is that term of this node."""
         self._changed, self.notes.term = set(), term
-        with self.base.state.certificates.watched_by(self._note):
+        with self.state.certificates.watched_by(self._note):
             yield
 
     def _note(self, key: str) -> None:
@@ -196,9 +202,9 @@ class Picture:
         While older releases may lead, one from before they did is given up: they have noted no changes.
         """
         await self.notes.begin(on=False)
-        self._denied, possible = False, self.base.ring.format() >= formats.PICTURE
+        self._denied, possible = False, self.cluster.format() >= formats.PICTURE
         try:
-            head = await self.base.storage.get_current(self.head_path)
+            head = await self.storage.get_current(self.head_path)
             if head.version or (possible and self.notes.term > 1):
                 await self._claim((possible and head.value) or _NONE, head.version)
         except StorageDenied as error:
@@ -217,12 +223,12 @@ class Picture:
         if self._denied:
             return
         async with self._one_at_a_time:
-            head = await self.base.storage.get_current(self.head_path)
+            head = await self.storage.get_current(self.head_path)
             if self.notes.on or (head.value or {}).get("layers"):
                 await self._claim(_NONE, head.version)
 
     async def _claim(self, record: Mapping[str, Any], version: int) -> None:
-        self._version = await self.base.storage.put(self.head_path, record, expected=version)
+        self._version = await self.storage.put(self.head_path, record, expected=version)
         self._layers = ()
         await self.notes.begin(on=bool(record.get("layers")))
 
@@ -236,9 +242,9 @@ class Picture:
 
     async def update(self) -> Mapping[str, int]:
         """Bring it up to date, if that is worth it. Return figures for people."""
-        changes = max(len(self._changed), self.notes.count) if self._layers else len(self.base.state.certificates)
-        busy = any(not self.base.jobs.delayed(key) for key in self.base.jobs.running())
-        possible = not self._denied and self.base.ring.format() >= formats.PICTURE
+        changes = max(len(self._changed), self.notes.count) if self._layers else len(self.state.certificates)
+        busy = self.has_active_jobs()
+        possible = not self._denied and self.cluster.format() >= formats.PICTURE
         if possible and changes >= (_MANY if busy else _FEW) and (identity := await self.identity()):
             async with self._one_at_a_time:
                 await self._write(identity)
@@ -263,13 +269,13 @@ class Picture:
                 layers.append(await self._new_layer(merged if layers else None))
             head = PictureHead(storage=identity, layers=tuple(layers))
             record = msgspec.to_builtins(head)
-            self._version = await self.base.storage.put(self.head_path, record, expected=self._version)
+            self._version = await self.storage.put(self.head_path, record, expected=self._version)
         except StaleVersion:
             _log.warning(
                 "the index snapshot (a cache of the certificate list) was overwritten by another process, and will be "
                 "written again. If this recurs, check that no other cluster uses the same storage paths"
             )
-            self._layers, self._version = (), (await self.base.storage.get_current(self.head_path)).version
+            self._layers, self._version = (), (await self.storage.get_current(self.head_path)).version
             return
         except AcmeManagerError:
             self._changed |= changed
@@ -284,15 +290,15 @@ class Picture:
         id, parts, entries = new_name(self.notes.term), 0, 0
         for batch in self._batches(changed):
             text = await aside(len(batch) > _SHORT, pack, batch)
-            await self.base.storage.put(self.part_path(id, parts), {"owner": RECORD_OWNER, "entries": text}, expected=0)
+            await self.storage.put(self.part_path(id, parts), {"owner": RECORD_OWNER, "entries": text}, expected=0)
             parts, entries = parts + 1, entries + len(batch)
         return Layer(id=id, parts=parts, entries=entries)
 
     def _batches(self, changed: Collection[str] | None) -> Iterator[dict[str, bytes]]:
         batch, size = dict[str, bytes](), 0
-        for key in tuple(self.base.state.certificates.keys()) if changed is None else changed:
-            text = self.base.state.certificates.entries.text(key) or GONE
-            if len(text) > _LONG or key in self.base.state.unclean:
+        for key in tuple(self.state.certificates.keys()) if changed is None else changed:
+            text = self.state.certificates.entries.text(key) or GONE
+            if len(text) > _LONG or key in self.state.unclean:
                 text = LEFT_OUT
             if text != GONE or changed is not None:
                 batch[key] = text
@@ -306,9 +312,9 @@ class Picture:
     async def _forget(self, notes: Collection[str]) -> None:
         """Remove what the picture has made superfluous."""
         needed = {self.part_path(layer.id, number) for layer in self._layers for number in range(layer.parts)}
-        parts = await self.base.storage.list(keys.PICTURE_PART.at(self.base.prefix))
+        parts = await self.storage.list(keys.PICTURE_PART.at(self.prefix))
         unneeded = removable((part for part in parts if part not in needed), self.notes.term)
-        await together(self.base.storage.purge, [*notes, *unneeded], at_once=_AT_ONCE)
+        await together(self.storage.purge, [*notes, *unneeded], at_once=_AT_ONCE)
 
 
 def pack(entries: Mapping[str, bytes]) -> str:

@@ -19,7 +19,7 @@ from acme_manager.domain.keys import SIGNS_CERTIFICATES, KeyType, common_name, k
 from acme_manager.domain.runbook import entry_of
 from acme_manager.errors import CertificateRejected, PrivateCaFault
 from acme_manager.services.alerts.system import troubles
-from acme_manager.services.issuers.health import IssuerHealth
+from acme_manager.services.health.issuers import IssuerHealth
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import Bell
 from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, ROOT, create_engine, open_pki_site

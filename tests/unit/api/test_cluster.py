@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from acme_manager.errors import Conflict, NoQuorum, RingNotReady, WrongStorage
-from acme_manager.services.health.readiness import Health, check_ring, describe_ring
+from acme_manager.services.runtime.readiness import Health, check_ring, describe_ring
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, open_api

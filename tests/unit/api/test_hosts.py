@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.certificates.checks import check_name
+from acme_manager.services.preflight.validation import check_name
 from tests.unit.api.served import Follower
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, wish

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain.names import parse_identifier
 from acme_manager.ports.challenges import Challenge
-from acme_manager.services.health.readiness import Findings, Health
+from acme_manager.services.runtime.readiness import Findings, Health
 from tests.unit.api.world import ADMIN, open_api
 
 

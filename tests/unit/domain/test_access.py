@@ -3,8 +3,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.access import EVERYTHING, Access
-from acme_manager.domain.certificate import API, OWNER, Certificate
+from acme_manager.domain.access import EVERYTHING, Access, compared_name
+from acme_manager.domain.certificate import (
+    API,
+    OWNER,
+    Certificate,
+)
 
 ONE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example, Bücher.example")
 
@@ -53,3 +57,19 @@ def test_any_list_limits_what_a_token_reaches(limits: dict[str, tuple[str, ...]]
 
 def test_a_certificate_has_each_name_once_and_the_main_one_first() -> None:
     assert list(map(str, ONE.identifiers)) == ["a.example", "b.example", "xn--bcher-kva.example"]
+
+
+@pytest.mark.parametrize(
+    ("domain", "name"), [("WWW.example", "www.example"), ("Bücher.example", "xn--bcher-kva.example"), ("a b", "")]
+)
+def test_a_main_name_is_compared_in_the_servers_spelling(domain: str, name: str) -> None:
+    assert compared_name(Certificate(domain=domain)) == name
+
+
+def test_access_covers_certificates_whose_names_all_match_and_says_how_they_end() -> None:
+    access, one = Access(domains=("*.Example", "a.test")), Certificate(domain="a.example", san="b.example")
+    assert access.endings == {".example", "a.test"}
+    assert Access().endings == {""}
+    assert access.covers(one)
+    assert not access.covers(replace(one, san="b.example,b.test"))
+    assert not access.covers(replace(one, domain="a b"))

@@ -4,7 +4,6 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.access import Access, compared_name
 from acme_manager.domain.certificate import (
     Certificate,
     CertificateId,
@@ -86,13 +85,6 @@ def test_an_id_is_what_its_key_says(id: CertificateId) -> None:
     assert CertificateId.from_key(str(id)) == id
 
 
-@pytest.mark.parametrize(
-    ("domain", "name"), [("WWW.example", "www.example"), ("Bücher.example", "xn--bcher-kva.example"), ("a b", "")]
-)
-def test_a_main_name_is_compared_in_the_servers_spelling(domain: str, name: str) -> None:
-    assert compared_name(Certificate(domain=domain)) == name
-
-
 def test_what_somebody_has_added_to_a_secret_is_told() -> None:
     secret = {"domain": "a", "csr": "x", "cert": "b", "private_key": "c", "certificate": 1, "a_key": 2}
     assert foreign_fields(secret) == ["a_key", "certificate"]
@@ -104,15 +96,6 @@ def test_a_field_without_a_use_is_nowhere_else_than_on_the_certificate_s_own_pag
 
 def test_a_host_of_this_server_has_a_certificate_by_a_name_that_may_be_one() -> None:
     assert (name_for("a.example"), name_for("2001:db8::1")) == ("a.example", "2001-db8--1")
-
-
-def test_access_covers_certificates_whose_names_all_match_and_says_how_they_end() -> None:
-    access, one = Access(domains=("*.Example", "a.test")), Certificate(domain="a.example", san="b.example")
-    assert access.endings == {".example", "a.test"}
-    assert Access().endings == {""}
-    assert access.covers(one)
-    assert not access.covers(replace(one, san="b.example,b.test"))
-    assert not access.covers(replace(one, domain="a b"))
 
 
 def test_a_disclosed_key_is_that_of_a_csr_or_of_one_certificate() -> None:

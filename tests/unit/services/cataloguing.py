@@ -18,7 +18,7 @@ from acme_manager.domain.times import format_time, milliseconds, rfc3339
 from acme_manager.services.activity.host_reports import Reports
 from acme_manager.services.catalogue.catalogue import Catalogue, CurrentRows
 from acme_manager.services.renewal.plans import Plans
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage

@@ -19,12 +19,12 @@ from tests.fakes.secrets import DAY
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.test_audit import open_audited
-from tests.unit.services.certificates.test_revocation import EXAMPLE, LEFT, unrevoked
 from tests.unit.services.cleaning import open_cleaning, secret
 from tests.unit.services.cleanup.test_run import stored
 from tests.unit.services.notifications.test_dispatcher import scene, teller
 from tests.unit.services.operating import open_operating
 from tests.unit.services.orders import test_left_records as left
+from tests.unit.services.revocation.test_revocation import EXAMPLE, LEFT, unrevoked
 from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, open_world, token_wish, wish
 
 YEAR = timedelta(days=365)

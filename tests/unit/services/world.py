@@ -45,7 +45,7 @@ from acme_manager.services.preflight.check import Preflight
 from acme_manager.services.runtime.background_tasks import WorkerRuns
 from acme_manager.services.runtime.dependencies import Base, NodeContext
 from acme_manager.services.runtime.jobs import Jobs
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from acme_manager.services.wiring import Services, make_base, make_services
 from acme_manager.util.concurrency import Bell, background

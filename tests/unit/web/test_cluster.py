@@ -7,11 +7,11 @@ from typing import Any, cast
 
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, NoQuorum, NotFound
+from acme_manager.services.activity.node_status import NodeWatch
 from acme_manager.services.alerts.system import troubles
-from acme_manager.services.health.node_status import NodeWatch
-from acme_manager.services.health.readiness import Findings
 from acme_manager.services.leader.differences import Resync
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import Findings
+from acme_manager.services.settings import Settings
 from acme_manager.storage.embedded.decisions import CLUSTER, RaftServer, risk
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import open_api

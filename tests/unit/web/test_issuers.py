@@ -9,7 +9,7 @@ from acme_manager.config.ui import UiConfig
 from acme_manager.domain.budget import WantedOrder
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DirectoryUnavailable, IssuerRateLimited, Problem
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from tests.fakes.ca import MemoryCa
 from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.api.world import Api, open_api

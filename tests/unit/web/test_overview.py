@@ -22,8 +22,8 @@ from acme_manager.domain.titles import of_certificate
 from acme_manager.domain.token import Scope
 from acme_manager.errors import CertificateNotFound, IssuanceFailed, WrongStorage
 from acme_manager.services.certificates.actions import SERVER
-from acme_manager.services.health.readiness import Findings, Health
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.runtime.readiness import Findings, Health
+from acme_manager.services.settings import Settings
 from tests.bench.ui_server import disturb, seed
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.test_audit import audited, entries

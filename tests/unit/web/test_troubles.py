@@ -27,8 +27,8 @@ from acme_manager.issuance.documents import CaBroken
 from acme_manager.services.alerts.system import troubles
 from acme_manager.services.backup.backup import BackupNote
 from acme_manager.services.health.monitors import encryption, strangers
-from acme_manager.services.health.readiness import Findings
 from acme_manager.services.renewal.ari import MovedWindows, moved_windows
+from acme_manager.services.runtime.readiness import Findings
 from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.test_forecast import issued

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.key_rotation import Replacement
 from acme_manager.config.model import Common, Config, IssuerConfig, VaultConfig
 from acme_manager.errors import Complaint, ConfigInvalid
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import Bell
 from acme_manager.workers.config_watcher import ConfigWatcher
 from tests.unit.services.world import audit_on

@@ -4,7 +4,7 @@ import trio
 import trio.testing
 
 from acme_manager.config.model import Common
-from acme_manager.services.health.readiness import Findings, Health
+from acme_manager.services.runtime.readiness import Findings, Health
 from acme_manager.util.systemd import Systemd
 from acme_manager.workers.process import keep_systemd_informed
 from tests.fakes.clock import elapsed

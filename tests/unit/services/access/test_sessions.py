@@ -20,7 +20,7 @@ from acme_manager.errors import LoginDenied, NotAuthenticated, RateLimited, Stor
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.access.sessions import Sessions
 from acme_manager.services.access.tokens import Tokens
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import State
 from acme_manager.storage.keys import SESSION_KEY
 from acme_manager.util.concurrency import background

@@ -16,9 +16,9 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import OperationParams, RenewParams
 from acme_manager.errors import Conflict, InvalidRequest, IssuanceFailed, Problem
 from acme_manager.services.bulk_operations.preview import against_moving
-from acme_manager.services.certificates.checks import check_certificate_params
 from acme_manager.services.issuers.issuers import ConfiguredIssuer, Issuers
 from acme_manager.services.issuers.solvers import HttpChallenges
+from acme_manager.services.preflight.validation import check_certificate_params
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.operating import open_operating

@@ -10,7 +10,7 @@ from acme_manager.domain.times import milliseconds
 from acme_manager.errors import CertificateExists, CertificateNotFound, NameNotAllowed, Rejected, StorageDenied
 from acme_manager.services.certificates.deletion import Deletion
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.certificates.test_revocation import EXAMPLE, KEY, LEFT, make, unrevoked, valid
+from tests.unit.services.revocation.test_revocation import EXAMPLE, KEY, LEFT, make, unrevoked, valid
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 
 SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))

@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.certificates.checks import check_spiffe_ids
+from acme_manager.services.preflight.validation import check_spiffe_ids
 from tests.unit.services.world import ALICE, open_world, wish
 
 FIRST = "spiffe://example.com/a"

@@ -3,13 +3,10 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
-import structlog.testing
 import trio
 import trio.testing
 from structlog.testing import capture_logs
-from trio.testing import MockClock
 
-from acme_manager.config.model import Common
 from acme_manager.domain.access import Access
 from acme_manager.domain.team import Team
 from acme_manager.errors import (
@@ -21,23 +18,15 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.storage import Versioned
-from acme_manager.services.leader import persisted_entries
 from acme_manager.services.leader.differences import Resync
-from acme_manager.services.leader.persisted_entries import KeptEntries
-from acme_manager.services.leader.preload import StatePreload
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import background
-from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import (
     ALICE,
     FixedClock,
     MovableClock,
-    World,
-    base_of,
     open_world,
-    settings_with,
     token_wish,
     wish,
 )
@@ -344,127 +333,3 @@ async def test_a_secret_that_can_not_be_shared_hinders_no_other(monkeypatch: pyt
         monkeypatch.setattr(world.cluster, "put", narrow)
         done = await world.reconciler.run_once()
         assert (done.certificates_changed, done.tokens_changed) == (["alice/small"], ["small"])
-
-
-def preload(world: World) -> StatePreload:
-    return StatePreload(base=world.base, picture=world.reconciler.picture, teams=world.services.teams)
-
-
-async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.request(ALICE, wish(name="gone"))
-        _, bearer = await world.tokens.create(token_wish())
-    storage, cluster = world.storage, SingleNode()
-    cluster.leading = False
-    storage.fail_next = [StorageUnavailable("not yet")] * 2
-    async with open_world(storage, load=False, lead=False, cluster=cluster) as late:
-        with trio.fail_after(20), capture_logs() as logs:
-            await preload(late).run()
-        assert [str(line["error"]) for line in logs if "error" in line] == ["not yet"]
-        assert {one.name for one in late.certificates.list(Access("alice"))} == {"", "gone"}
-        assert late.tokens.authenticate(bearer).username == "bob"
-        assert await late.state.health() is None
-
-        await storage.delete("certificates/alice/gone")
-        cluster.leading = True
-        await late.reconciler.run_once()
-        assert [key for key, _ in cluster.items("certificate/")] == ["certificate/alice/test/example.com"]
-        assert len(list(cluster.items("token/"))) == 1
-        assert [one.name for one in late.certificates.list(Access("alice"))] == [""]
-
-
-async def test_what_another_leader_does_not_find_is_dropped() -> None:
-    async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.tokens.create(token_wish())
-    cluster = SingleNode()
-    async with open_world(world.storage, load=False, lead=False, cluster=cluster) as late:
-        await preload(late).read()
-        assert len(late.state.tokens) == len(late.state.certificates) == 1
-        cluster.put("complete", b"1.1")
-        await late.state.catch_up(cluster)
-        assert len(late.state.tokens) == len(late.state.certificates) == 0
-
-
-@pytest.mark.parametrize("leading", [True, False])
-async def test_preload_skips_storage_when_state_is_loaded(leading: bool) -> None:
-    async with open_world() as world:
-        world.cluster.leading = leading
-        unused_error = StorageUnavailable("any call to storage consumes this error")
-        world.storage.fail_next = [unused_error]
-        await preload(world).run()
-        assert world.storage.fail_next == [unused_error]
-
-
-WHERE = "certificates/.acme-manager/kept-entries"
-
-
-def node(storage: MemoryStorage, **entries: str) -> KeptEntries:
-    """The leader of a cluster that has just been started, with these entries below `limit/`."""
-    cluster = SingleNode()
-    for key, value in entries.items():
-        cluster.put(f"limit/{key}", value.encode())
-    return KeptEntries(base=base_of(storage, cluster, FixedClock(), settings_with(Common())), prefixes=("limit/",))
-
-
-@pytest.fixture
-def storage() -> MemoryStorage:
-    return MemoryStorage(FixedClock())
-
-
-async def test_a_new_cluster_goes_on_with_what_the_last_one_knew(storage: MemoryStorage) -> None:
-    one = node(storage, alice="3", bob="ü")
-    one.base.ring.put("other/x", b"not kept")
-    await one.save()
-    later = node(storage, alice="4")
-    await later.restore()
-    assert dict(later.base.ring.items("")) == {"limit/alice": b"4", "limit/bob": "ü".encode()}
-
-
-async def test_only_changes_are_written_and_the_last_ones_when_the_node_stops(
-    storage: MemoryStorage, autojump_clock: MockClock
-) -> None:
-    one = node(storage, alice="1")
-
-    async def saving() -> None:
-        while True:
-            await one.save()
-            await trio.sleep(30)
-
-    async with background(lambda: one.lasting(saving)):
-        await trio.sleep(3600)
-        assert len(storage._histories[WHERE]) == 1
-        one.base.ring.put("limit/alice", b"2")
-    assert len(storage._histories[WHERE]) == 2
-    later = node(storage)
-    await later.restore()
-    assert later.base.ring.get("limit/alice") == b"2"
-
-
-async def test_orders_wait_until_storage_has_told_the_limits(storage: MemoryStorage, autojump_clock: MockClock) -> None:
-    await node(storage, alice="1").save()
-    storage.fail_next = [StorageUnavailable("sealed")] * 5
-    later, began = node(storage), trio.current_time()
-    with structlog.testing.capture_logs() as lines:
-        await later.restore()
-    assert (trio.current_time() - began, len(lines)) == (15.5, 5)
-    assert later.base.ring.get("limit/alice") == b"1"
-
-
-@pytest.mark.parametrize("text", ["", "{", "[]", '{"other/x": "1", "limit/a": 5}', 7])
-async def test_what_somebody_has_edited_does_no_harm(storage: MemoryStorage, text: object) -> None:
-    await storage.put(WHERE, {"entries": text}, expected=0)
-    one = node(storage)
-    await one.restore()
-    assert dict(one.base.ring.items("")) == {}
-
-
-async def test_what_does_not_fit_into_a_secret_is_left_out(
-    storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(persisted_entries, "_MOST", 60)
-    await node(storage, a="1" * 20, b="2" * 20, c="3" * 20).save()
-    later = node(storage)
-    await later.restore()
-    assert [key for key, _ in later.base.ring.items("")] == ["limit/a"]

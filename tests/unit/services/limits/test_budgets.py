@@ -14,7 +14,7 @@ from acme_manager.domain.rate_limits import PRESETS, Exempt, Limit, Limits
 from acme_manager.errors import BudgetSpent, IssuanceFailed, IssuerRateLimited, IssuerUnavailable, NotLeader, Problem
 from acme_manager.services.limits import budgets as module
 from acme_manager.services.limits.budgets import Budgets
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
 

@@ -19,13 +19,13 @@ from acme_manager.config.model import Common, Receiver, SecretSource
 from acme_manager.domain import formats
 from acme_manager.domain.alerts import Message
 from acme_manager.domain.host_report import Installed, Report
+from acme_manager.domain.runbook_alerts import known_trouble
 from acme_manager.domain.token import Token
 from acme_manager.errors import NoQuorum
 from acme_manager.notifiers.send import Lack, SendReport
-from acme_manager.services.alerts.system import known_trouble
-from acme_manager.services.health.readiness import Findings
 from acme_manager.services.notifications import notifier
 from acme_manager.services.notifications.dispatcher import Teller, digest_lines
+from acme_manager.services.runtime.readiness import Findings
 from tests.fakes.single_node import SingleNode
 from tests.parts.mailbox import SECRET, Mailbox, mailbox
 from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_world, wish

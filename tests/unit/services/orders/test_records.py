@@ -10,7 +10,7 @@ from acme_manager.domain.certificate import Certificate, StoredCertificate, quot
 from acme_manager.domain.keys import KeyType, key_to_pem, make_key
 from acme_manager.domain.request import Reason
 from acme_manager.ports.issuance import PlacedOrder
-from acme_manager.services.certificates.versions import CertificateVersion, ReadVersion
+from acme_manager.services.certificate_store.versions import CertificateVersion, ReadVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecords
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish

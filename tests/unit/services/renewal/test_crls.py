@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerFacts
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.renewal.ari import CrlWorker
 from acme_manager.util.concurrency import background
 from tests.fakes.ca import MemoryCa

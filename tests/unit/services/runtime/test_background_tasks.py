@@ -9,8 +9,8 @@ import trio
 import trio.testing
 from prometheus_client import CollectorRegistry
 
-from acme_manager.services.health.readiness import Dependencies, Findings
 from acme_manager.services.runtime.background_tasks import Duties, WorkerGroup, WorkerRuns
+from acme_manager.services.runtime.readiness import Dependencies, Findings
 from acme_manager.util.concurrency import Bell, background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import FixedClock, worker_metrics

@@ -25,7 +25,7 @@ from acme_manager.services.state import index_snapshot as module
 from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.leader.test_reconciler import preload
+from tests.unit.services.leader.test_preload import preload
 from tests.unit.services.world import ALICE, FixedClock, World, open_world, token_wish, wish
 
 IDENTITY, FOLDER = "certificates/.acme-manager/identity", "certificates/.acme-manager/picture"

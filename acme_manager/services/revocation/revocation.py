@@ -35,8 +35,7 @@ from acme_manager.errors import (
 )
 from acme_manager.ports.issuance import Issuer, Step
 from acme_manager.services.activity.attempts import IssuanceProgress
-from acme_manager.services.certificates.revoked_keys import prevent_key_reuse
-from acme_manager.services.certificates.versions import (
+from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
     ReadVersion,
     RevokedSerials,
@@ -44,6 +43,7 @@ from acme_manager.services.certificates.versions import (
     facts_of,
     may_be_in_use,
 )
+from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.storage import keys
 from acme_manager.storage.records import Records

@@ -6,7 +6,7 @@ from acme_manager.domain.causes import after_failure, classify
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.keys import same_key
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.certificates.versions import RevokedSerials
+from acme_manager.services.certificate_store.versions import RevokedSerials
 from acme_manager.services.limits.rate_limits import forget_orders
 from acme_manager.services.runtime.dependencies import Base
 

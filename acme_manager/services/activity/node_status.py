@@ -14,7 +14,7 @@ import trio
 from acme_manager.domain.sizes import ENTRY
 from acme_manager.observability.recent_warnings import Warned, memory
 from acme_manager.ports.cluster import RingPort
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.settings import Settings
 from acme_manager.services.state.tables import Fact
 
 _EVERY = 10.0  # seconds

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from acme_manager.domain.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.keys import describe
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
-from acme_manager.services.certificates.store import CertificateStore
+from acme_manager.services.certificate_store.store import CertificateStore
 from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_world, wish
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

@@ -7,7 +7,7 @@ import trio.testing
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.services.health.readiness import Dependencies, Findings, Health, in_time
+from acme_manager.services.runtime.readiness import Dependencies, Findings, Health, in_time
 
 
 async def test_a_part_that_never_answers_is_reported_as_such_and_holds_nobody_up(

@@ -10,7 +10,7 @@ from acme_manager.config.key_rotation import with_replacement
 from acme_manager.config.model import Common, Config, VaultConfig
 from acme_manager.errors import StorageUnavailable
 from acme_manager.services.access.api_keys import KnownReplacements, ReplacedKeys
-from acme_manager.services.runtime.settings import Follower, Settings, reconfigure
+from acme_manager.services.settings import Follower, Settings, reconfigure
 from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage

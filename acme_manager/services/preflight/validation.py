@@ -5,9 +5,8 @@ The first complaint is worded as in the Go program, because scripts search for i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import ParamSpec, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 from acme_manager.config.model import Common
 from acme_manager.domain.bulk_operation import Demands
 from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, quoted
+from acme_manager.domain.complaints import Complaints
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, check_csr, parse_csr, parse_key_type, same_key
 from acme_manager.domain.labels import check_labels, parse_labels
 from acme_manager.domain.names import Identifier, IdentifierType, check_one_challenge, parse_identifier, parse_san
@@ -24,13 +24,10 @@ from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.sizes import CERTIFICATE_KEY, CSR, KIB, NAMES_TEXT, check_sizes, size_of
 from acme_manager.domain.token import Token
 from acme_manager.domain.validation import check_csr_for_private_ca
-from acme_manager.errors import CertificateNotFound, Complaint, InvalidRequest, raise_if_any
+from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import Issuers
 
 _MUCH, _MUCH_OF_A_CSR = 1000, 8 * KIB  # characters to parse in a thread
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 async def read_names(params: CertificateParams) -> None:
@@ -95,30 +92,6 @@ def check_reach(caller: Token, present: Certificate) -> None:
     if not caller.read_access.covers(present):
         raise CertificateNotFound(present.id.key)
     check_token_restrictions(caller, present.issuer, present.identifiers)
-
-
-class Complaints(list[Complaint]):
-    """Runs checks and collects their complaints."""
-
-    def add(self, where: str, message: str) -> None:
-        """Add a complaint."""
-        self.append(Complaint(where, message))
-
-    def collect(self, check: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
-        """Run a check, and return its result unless it has complaints."""
-        try:
-            return check(*args, **kwargs)
-        except InvalidRequest as error:
-            self.extend(error.complaints)
-            return None
-
-    def about(self, where: str) -> bool:
-        """Return whether there is a complaint about a field."""
-        return any(one.where == where for one in self)
-
-    def raise_if_any(self) -> None:
-        """Raise InvalidRequest with all complaints, if there are any."""
-        raise_if_any(self)
 
 
 def _reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from acme_manager.config.model import Common, Config, VaultConfig
-from acme_manager.services.runtime.settings import reconfigure
+from acme_manager.services.settings import reconfigure
 
 VAULT = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
 OLD, NEW = (Config(common=Common(cert_timeout=limit), issuers={}, vault=VAULT) for limit in (1.0, 2.0))

@@ -25,7 +25,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.ports.issuance import Step
-from acme_manager.services.certificates.revocation import Unrevoked
+from acme_manager.services.revocation.revocation import Unrevoked
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, open_world, wish

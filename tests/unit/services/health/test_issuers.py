@@ -11,7 +11,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import AcmeManagerError, DirectoryUnavailable, IssuanceFailed, StorageUnavailable
-from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings, IssuerHealth
+from acme_manager.services.health.issuers import IssuerHealth
+from acme_manager.services.issuers.health import IssuerFinding, IssuerFindings
 from acme_manager.util.concurrency import Bell
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 

@@ -9,8 +9,8 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.sizes import ENTRY
-from acme_manager.services.health.node_status import NodeWatch
-from acme_manager.services.runtime.settings import Settings
+from acme_manager.services.activity.node_status import NodeWatch
+from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import background
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import open_world

@@ -1,0 +1,1 @@
+"""Revokes certificates at their CA, retries failed revocations, and prevents the reuse of revoked keys."""
