@@ -35,14 +35,15 @@ def laws(core: str) -> Sequence[str]:
 CORES = {
     "domain": Core(["domain"], ["tests/unit/domain", *laws("domain")]),
     "client": Core(
-        ["agent/diff.py", "agent/planning.py", "client/record"],
+        ["agent/diff.py", "agent/planning.py", "agent/state"],
         ["tests/laws/test_client_plan.py", "tests/unit/agent"],
     ),
     "election": Core(["ring/election"], ["tests/unit/ring", "tests/simulation/cluster"]),
     "orders": Core(
         ["services/orders"],
         [
-            *(f"tests/unit/services/{one}" for one in ("orders", "certificates", "operations", "leader")),
+            *(f"tests/unit/services/{one}" for one in ("orders", "certificates", "bulk_operations", "leader")),
+            *(f"tests/unit/services/{name}" for name in ("certificate_store", "revocation")),
             *("tests/unit/issuance", "tests/unit/services/test_formats.py", "tests/unit/dns/test_rate_limiter.py"),
             *(f"tests/unit/acme_server/test_{one}.py" for one in ("orders", "revocation")),
         ],
