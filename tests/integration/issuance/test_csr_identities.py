@@ -74,8 +74,8 @@ def without_csr_checks():
     """Accept and sign any CSR that can be parsed, as releases without these checks did."""
     places = (
         "domain.keys.check_no_hidden_names",
-        "services.orders.at_ca.check_no_hidden_names",
-        "services.certificates.checks.check_csr_for_private_ca",
+        "services.orders.driver.check_no_hidden_names",
+        "services.preflight.validation.check_csr_for_private_ca",
         "issuance.pki_signing.check_csr_for_private_ca",
     )
     with pytest.MonkeyPatch.context() as patch:

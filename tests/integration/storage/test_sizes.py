@@ -89,7 +89,9 @@ async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
             clock.at += timedelta(minutes=1)
             selection = OperationParams(serials=(issued.certificate.serial, *serials))
             operation = await world.operations.start(OperationKind.RENEW, selection, "")
-        order_records, order = OrderRecords(storage, "certificates", storage.format), order_of(issued.certificate)
+        storage_format = world.base.ring.format
+        order_records = OrderRecords(PackingStorage(storage, storage_format), "certificates", storage_format)
+        order = order_of(issued.certificate)
         await order_records.write(order)
         assert await order_records.read_all() == [order]
         for key in [*await storage.list("certificates"), *await storage.list("tokens")]:

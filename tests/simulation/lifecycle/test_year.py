@@ -118,19 +118,19 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "refused by a CA: too many certificates",
     ),
     "the windows of a CA do not count": (
-        "domain.planning._suggested",
+        "domain.renewal_plan._suggested",
         lambda planned, *_: planned,
         _SHORT_LIVED | {"certificates": 5, "length": 10 * DAY},
         r"its window \(ari\)",
     ),
     "all draw the same instant": (
-        "domain.planning.spread",
+        "domain.renewal_plan.spread",
         lambda _key: 0.0,
         _SHORT_LIVED | {"length": 15 * DAY},
         "renewals by ari are not even",
     ),
     "people are told to sleep whatever fails": (
-        "services.problems.forecasts.Forecasts._is_stuck",
+        "services.alerts.forecasts.Forecasts._is_stuck",
         lambda *_: False,
         {"certificates": 51, "share_of_short_lived": 1, "length": 30 * DAY},
         "no error was forecast",

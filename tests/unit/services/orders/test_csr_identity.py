@@ -74,7 +74,7 @@ async def test_csr_may_repeat_requested_names():
 
 def accept_hidden_names(patch):
     """Behave like the releases without the check."""
-    for module in ("domain.keys", "services.orders.at_ca"):
+    for module in ("domain.keys", "services.orders.driver"):
         patch.setattr(f"acme_manager.{module}.check_no_hidden_names", lambda *_: None)
 
 
