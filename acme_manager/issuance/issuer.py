@@ -108,7 +108,7 @@ class AcmeIssuer(PacedIssuer):
         return issued
 
     def _missing(self, chain: str) -> str:
-        """Name the missing part of a chain: the issuer's certificate or the SCTs that browsers require; else ""."""
+        """Name what a chain lacks (the issuer certificate, or the SCTs that browsers require); empty if complete."""
         issuer_name = missing_issuer(chain)
         if issuer_name is not None and not self._is_root(issuer_name):
             return issuer_name.rfc4514_string()
