@@ -20,7 +20,8 @@ _QUOTED = {
 }
 _UNQUOTED = re.compile(r"[^\r\n]*")
 _COMMENT = re.compile(rf"[{_BLANK}]#.*")
-_ESCAPE, _ESCAPED = re.compile(r"\\([^$])", re.DOTALL), {"n": "\n", "r": "\r"}
+_ESCAPE = re.compile(r"\\([^$])", re.DOTALL)
+_ESCAPED = {"n": "\n", "r": "\r"}
 _SERVICE_NAME = re.compile(r".+_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_.+)?)")
 _SERVICE_URL = re.compile(r"(tcp|udp|sctp)://")
 _DOLLAR = re.compile(r"(?<!\\)\$(?=[^'\n]*$)", re.MULTILINE)  # outside of single quotes

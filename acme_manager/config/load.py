@@ -295,7 +295,8 @@ def _entries(raw: dict[Any, Any], key: str) -> Iterator[tuple[int, Any]]:
 
 
 def _api_keys(raw: dict[Any, Any]) -> Iterator[Problem]:
-    known, full = dict[str, int](), raw.get("api_key_hash")
+    known = dict[str, int]()
+    full = raw.get("api_key_hash")
     for index, key in _entries(raw, "api_keys"):
         hashed = key.get("hash") if isinstance(key, dict) else None
         if (
@@ -342,7 +343,8 @@ def _check_issuer(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iter
     if raw.get("dns_challenge") and raw.get("http_challenge"):
         yield (), f"invalid config in '{name}' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive"
     yield from _kind_of_ca(raw)
-    default_days, max_days = str(raw.get("default_days")), str(raw.get("max_days"))
+    default_days = str(raw.get("default_days"))
+    max_days = str(raw.get("max_days"))
     if default_days.isdecimal() and max_days.isdecimal() and int(default_days) > int(max_days) > 0:
         yield ("default_days",), f"must not exceed 'max_days' ({max_days})"
     store = raw.get("http_challenge")
@@ -383,7 +385,8 @@ def _check_dns_credentials(name: str, raw: dict[Any, Any]) -> Iterator[Problem]:
     """Check `dns_credentials.<name>`."""
     if name == AUTO or not re.fullmatch(r"\S+", name):
         yield (), f"must have a name without spaces; '{AUTO}' is reserved for dns_challenge"
-    env, env_from = raw.get("env"), raw.get("env_from")
+    env = raw.get("env")
+    env_from = raw.get("env_from")
     if isinstance(env, dict) and isinstance(env_from, dict):
         for variable in sorted(env.keys() & env_from.keys(), key=str):
             yield ("env_from", variable), "is also set in 'env': set the variable in either 'env' or 'env_from'"

@@ -344,7 +344,8 @@ def _acme_address(value: Any) -> str:
     return text
 
 
-ENVIRONMENT, CONTACT = "env:", "{contact}"
+ENVIRONMENT = "env:"
+CONTACT = "{contact}"
 _ELSEWHERE = ("file:", "vault:")
 
 

@@ -121,7 +121,8 @@ def unknown_key(key: object, known: Iterable[str]) -> str:
 
 def misspelt(env: Iterable[str], known: Iterable[str]) -> str:
     """Return what is wrong with a variable that is almost a known one, and takes its place; empty if none is."""
-    given, possible = set(env), set(known)
+    given = set(env)
+    possible = set(known)
     for name, meant in product(sorted(given - possible), sorted(possible - given)):
         if _are_alike(name.split("_"), meant.split("_")):
             return f"has the unknown variable {name} in 'env'; did you mean {meant}?"
@@ -131,7 +132,8 @@ def misspelt(env: Iterable[str], known: Iterable[str]) -> str:
 def _are_alike(one: Sequence[str], other: Sequence[str]) -> bool:
     """Compare names by their parts. What both begin with, such as the name of a product, does not count."""
     while one[1:] and other[1:] and one[0] == other[0]:
-        one, other = one[1:], other[1:]
+        one = one[1:]
+        other = other[1:]
     return difflib.SequenceMatcher(None, "_".join(one), "_".join(other)).ratio() > _MISSPELT
 
 
@@ -171,7 +173,8 @@ def _section_hook(converter: Converter, section: type[attrs.AttrsInstance]) -> A
 
     @cache
     def built() -> tuple[Any, Mapping[str, str]]:  # on first use: few files have every section
-        overrides, kinds = dict[str, Any](), dict[str, str]()
+        overrides = dict[str, Any]()
+        kinds = dict[str, str]()
         for field in attrs.fields(attrs.resolve_types(section)):
             kind: Any = field.type
             own = next(iter(getattr(kind, "__metadata__", ())), None)

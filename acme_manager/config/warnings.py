@@ -213,7 +213,8 @@ def has_secrets(value: Any, name: str = "") -> bool:
 
 def _remedy(file: Path, service: str) -> str:
     """Return a command that leaves a file to those who need it: so far, they may have read it like everybody else."""
-    name, info = shlex.quote(str(file)), file.stat()
+    name = shlex.quote(str(file))
+    info = file.stat()
     with suppress(KeyError):  # there is no such group
         group = grp.getgrgid(os.getegid()) if os.geteuid() else grp.getgrnam(service)
         if info.st_gid != group.gr_gid and (info.st_uid != os.geteuid() or not os.geteuid()):

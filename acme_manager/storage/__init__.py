@@ -1,1 +1,1 @@
-"""The Storage port on Vault KV v2, and every path that we use there."""
+"""Implements the Storage port on Vault KV v2, and defines every storage path."""

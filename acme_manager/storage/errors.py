@@ -1,4 +1,4 @@
-"""The errors of Vault and the network, and their translation into ours."""
+"""Vault and network errors, and their translation into storage errors."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from acme_manager.errors import RecordTooLarge, StorageDenied, StorageUnavailabl
 
 _LONGEST_WAIT = 30.0
 
-# What Vault and OpenBao say about a record beyond one of their limits, in lower case, and the setting behind it. Vault
-# does so with status 500, which otherwise means that the same request may succeed later.
+# Error texts (in lower case) of Vault and OpenBao for a record that exceeds a limit, and the setting for that limit.
+# Vault sends them with status 500, which otherwise means that a retry may succeed.
 _LIMITS = {
     "exceeded maximum number of strings": "max_request_json_strings of OpenBao's listener",
     "exceeded maximum estimated memory": "max_request_json_memory of OpenBao's listener",
@@ -29,12 +29,12 @@ _LIMITS = {
 
 _PASSING = (
     "Upgrading from non-versioned",  # the engine is being prepared for version 2 of KV, and refuses everything
-    "disabled in replication DR secondary mode",  # a cluster answers that only takes over if another one fails
+    "disabled in replication DR secondary mode",  # the response comes from a disaster recovery standby cluster
 )
 
 
 class Need(msgspec.Struct, frozen=True):
-    """What a request requires, in the terms of a Vault policy: capabilities on a path."""
+    """The Vault policy permission that a request requires: capabilities on a path."""
 
     capability: str
     path: str
@@ -44,14 +44,15 @@ class Need(msgspec.Struct, frozen=True):
 
 
 def whose(server: str) -> str:
-    """Return what to call the server at a URL, or at its host and port."""
+    """Return "Embedded storage" or "Vault" for a server, given as a URL or as host and port."""
     return "Embedded storage" if server.removeprefix("http://") == EMBEDDED else "Vault"
 
 
 class NoResponse(Exception):
-    """No response: refused, reset, timed out, or TLS failed. The request may have been carried out anyway.
+    """Vault did not respond: the connection was refused, reset or timed out, or TLS failed.
 
-    `server` is for the log. Everybody may read on `/ready` what is wrong, but not where Vault is.
+    The request may have been carried out anyway. `server` is only for the log: `/ready` is public, so it may show the
+    error but not Vault's address.
     """
 
     def __init__(self, what: str, server: str = "Vault") -> None:
@@ -61,19 +62,25 @@ class NoResponse(Exception):
 
 
 class ErrorResponse(Exception):
-    """A response with a status of 400 or above.
+    """Vault responded with a status of 400 or above.
 
-    `body` is the response's JSON; `retry_after` is in seconds, if it specified any. `doubtful` means that an earlier
-    attempt at the same request got no clear response, so this refusal may be due to our own success.
+    `body` is the response's JSON; `retry_after` is in seconds, if the response has it. `may_have_succeeded` means that
+    an earlier attempt at the same request got no clear response, so the success of that attempt may have caused this
+    error.
     """
 
-    whose, namespace = "Vault", ""  # the transport knows better
+    # Defaults; the transport sets the actual values.
+    whose = "Vault"
+    namespace = ""
 
     def __init__(
         self, status: int, errors: Sequence[str], body: Mapping[str, Any], retry_after: float | None = None
     ) -> None:
         super().__init__(f"{status}: {'; '.join(errors) or 'no reason given'}")
-        self.status, self.errors, self.body, self.retry_after = status, tuple(errors), body, retry_after
+        self.status = status
+        self.errors = tuple(errors)
+        self.body = body
+        self.retry_after = retry_after
         self.doubtful = False
 
     @property
@@ -89,15 +96,15 @@ class ErrorResponse(Exception):
     @property
     def limit(self) -> str:
         """The limit that the request exceeds, in words; empty if it was refused for another reason."""
-        said = " ".join(self.errors).lower()
-        found = next((limit for words, limit in _LIMITS.items() if words in said), "")
-        return found or (
+        error_text = " ".join(self.errors).lower()
+        exceeded = next((limit for pattern, limit in _LIMITS.items() if pattern in error_text), "")
+        return exceeded or (
             "the largest body that Vault, or a proxy in front of it, accepts" if self.status == 413 else ""
         )
 
     @property
     def behind(self) -> bool:
-        """Whether a standby answers that lacks the state which we have seen; it has it a moment later."""
+        """Whether a standby responded that lacks the newest state seen so far. It catches up shortly."""
         return self.status == 412
 
     @property
@@ -126,33 +133,33 @@ def may_pass(error: NoResponse | ErrorResponse) -> bool:
         return True
     if error.limit:
         return False
-    passing = error.behind or error.limited or any(words in str(error) for words in _PASSING)
-    return passing or (error.status >= 500 and error.status != 501)
+    is_transient = error.behind or error.limited or any(pattern in str(error) for pattern in _PASSING)
+    return is_transient or (error.status >= 500 and error.status != 501)
 
 
 def wait_after(error: NoResponse | ErrorResponse, planned: float) -> float:
-    """Return the seconds to wait before the next attempt: `planned`, or longer if Vault asks for it, within reason.
+    """Return the seconds until the next attempt: `backoff_seconds`, or a longer (but capped) Retry-After.
 
-    Vault asks for whole seconds, rounded down: for 0 whenever a quota's interval ends within a second.
+    Vault rounds Retry-After down to whole seconds, so it sends 0 if a quota's interval ends within a second.
     """
-    asked = error.retry_after if isinstance(error, ErrorResponse) else None
-    return max(planned, min(asked or 0.0, _LONGEST_WAIT))
+    retry_after = error.retry_after if isinstance(error, ErrorResponse) else None
+    return max(planned, min(retry_after or 0.0, _LONGEST_WAIT))
 
 
 def is_limited(error: Exception) -> bool:
-    """Return whether one of our errors is due to a quota."""
+    """Return whether a storage error was caused by a Vault rate limit quota."""
     return isinstance(error.__cause__, ErrorResponse) and error.__cause__.limited
 
 
 def too_large(error: ErrorResponse, need: Need) -> RecordTooLarge:
-    """Translate a refusal that has a `limit`."""
+    """Translate an error response that has an `exceeded_limit`."""
     return RecordTooLarge(
         f"{error.whose} refuses the record at {need.path}: it exceeds {error.limit}; raise that limit ({error})"
     )
 
 
 def in_our_words(error: NoResponse | ErrorResponse, need: Need) -> StorageUnavailable | StorageDenied:
-    """Translate the final failure of a request into one of our errors."""
+    """Translate the final failure of a request into a storage error."""
     if isinstance(error, NoResponse):
         return StorageUnavailable(f"{error.whose} is unavailable: it {error.what}")
     if error.sealed:
@@ -161,9 +168,9 @@ def in_our_words(error: NoResponse | ErrorResponse, need: Need) -> StorageUnavai
                 "this node's embedded storage has not joined the storage cluster yet; see 'acme-manager-server "
                 "storage status'"
             )
-        part = f"the namespace '{error.namespace}'" if error.namespace else f"the namespace of {need.path}"
-        alone = any("namespace is sealed" in reason for reason in error.errors)
-        return StorageUnavailable(f"{part if alone else 'Vault'} is sealed; unseal it")
+        namespace = f"the namespace '{error.namespace}'" if error.namespace else f"the namespace of {need.path}"
+        is_only_namespace_sealed = any("namespace is sealed" in reason for reason in error.errors)
+        return StorageUnavailable(f"{namespace if is_only_namespace_sealed else 'Vault'} is sealed; unseal it")
     if error.disk_full:
         return StorageUnavailable("the disk of the storage is full: nothing can be written until you free up space")
     if error.status in {401, 403}:
@@ -178,6 +185,6 @@ def in_our_words(error: NoResponse | ErrorResponse, need: Need) -> StorageUnavai
             f"Vault has nothing at {need.path}: {'; '.join(error.errors)}. "
             f"Is a KV version 2 engine mounted at storage.vault.secret_engine ('{engine}')?"
         )
-    hidden = ". See Vault's own log for the cause; often its audit log can't be written because a disk is full"
-    more = hidden if error.whose == "Vault" and "internal error" in str(error) else ""
-    return StorageUnavailable(f"{error.whose} refused {need}: {error}{more}", retry_after=wait_after(error, 5.0))
+    log_hint = ". See Vault's own log for the cause; often its audit log can't be written because a disk is full"
+    hint = log_hint if error.whose == "Vault" and "internal error" in str(error) else ""
+    return StorageUnavailable(f"{error.whose} refused {need}: {error}{hint}", retry_after=wait_after(error, 5.0))

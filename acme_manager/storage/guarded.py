@@ -1,4 +1,4 @@
-"""The Storage port for everything but the ring, which decides what may be used, and hears what changes."""
+"""A Storage wrapper that verifies the storage identity before each operation, and reports changes to the cluster."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from acme_manager.ports.storage import Storage, Versioned, VersionInfo
 
 
 class GuardedStorage(Storage):
-    """No other storage than the cluster's is read, or written: then every operation raises WrongStorage.
+    """Wraps storage so that every operation raises WrongStorage unless it is the cluster's own storage.
 
-    `changing` returns what is entered around a change of the secret at a path.
+    `change_context` returns the context manager that is entered around a change of the secret at a path.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class GuardedStorage(Storage):
 
     @asynccontextmanager
     async def _change(self, key: str, still: Callable[[], Awaitable[bool]]) -> AsyncIterator[None]:
-        """Have the block change a secret, and report that; `still` reads whether storage has the change."""
+        """Guard a block that changes a secret, and report the change with a callback that checks it in storage."""
         await self._guard.require()
         async with self._changing(key):
             yield

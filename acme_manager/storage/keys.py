@@ -32,7 +32,7 @@ def clean_prefix(prefix: str) -> str:
 
 
 def ours_prefix(prefix: str) -> str:
-    """Return the path of everything that is not a certificate; `prefix` is that of certificates."""
+    """Return the path below which ACME Manager's own records are stored."""
     return f"{clean_prefix(prefix)}/{_OURS}"
 
 
@@ -52,7 +52,8 @@ def old_named_key(prefix: str, certificate_id: CertificateId) -> str:
     """Return the path at which an early Go version stored a named certificate. Raises InvalidRequest."""
     for part in ("owner", "issuer", "name", "domain"):
         _check_element(getattr(certificate_id, part), part)
-    owner, issuer = certificate_id.owner, certificate_id.issuer
+    owner = certificate_id.owner
+    issuer = certificate_id.issuer
     return f"{clean_prefix(prefix)}/{owner}/{issuer}/{certificate_id.name}/{certificate_id.domain}"
 
 
@@ -62,36 +63,33 @@ def backup_key(prefix: str, certificate_id: CertificateId) -> str:
     It is below the owner, for policies that hide other owners' secrets from a host, and deeper than any certificate.
     """
     _check_id(certificate_id)
-    owner, below = certificate_id.key.split("/", 1)
-    return f"{clean_prefix(prefix)}/{owner}/{_OURS}/keys/by-{'name' if certificate_id.name else 'issuer'}/{below}"
+    owner, subpath = certificate_id.key.split("/", 1)
+    return f"{clean_prefix(prefix)}/{owner}/{_OURS}/keys/by-{'name' if certificate_id.name else 'issuer'}/{subpath}"
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """Records of our own, by their path below `.acme-manager`. Names in braces tell those of one kind apart."""
+    """A kind of internal record, defined by its path template below `.acme-manager`, with placeholders in braces."""
 
     path: str
 
     def at(self, prefix: str, *names: str | CertificateId) -> str:
-        """Return the path of a record or, with fewer names, of the folder that has it. Raises InvalidRequest.
-
-        `prefix` is that of certificates.
-        """
+        """Return the path of a record or, with fewer names, of its folder. Raises InvalidRequest."""
         folder, *parts = self.path.replace("}", "").split("/{")
-        found = [f"{ours_prefix(prefix)}/{folder}"]
+        elements = [f"{ours_prefix(prefix)}/{folder}"]
         for name, part in zip(names, parts, strict=False):
             if isinstance(name, CertificateId):
                 _check_id(name)
-                found.append(name.key)
+                elements.append(name.key)
             else:
                 _check_element(name, part)
-                found.append(name)
-        return "/".join(found)
+                elements.append(name)
+        return "/".join(elements)
 
 
-ACCOUNT = Kind("accounts/{issuer}")  # at a CA
-ACME_ACCOUNT = Kind("acme-server/accounts/{account}")  # of an ACME client here
-ACME_SERVER_KEY = Kind("acme-server/key")  # what nonces and ACME keys follow from
-API_KEYS = Kind("api-keys")  # whose there were, to notice changes
+ACCOUNT = Kind("accounts/{issuer}")  # an ACME account at a CA
+ACME_ACCOUNT = Kind("acme-server/accounts/{account}")  # an account of a client of the ACME server
+ACME_SERVER_KEY = Kind("acme-server/key")  # nonces and EAB credentials are derived from this key
+API_KEYS = Kind("api-keys")  # the known API key holders, to detect changes
 APPROVAL = Kind("approvals/{owner}/{id}")  # an approval request, with the decisions of the teams
 AUDIT_HEAD = Kind("audit/head")  # the list of segments
 AUDIT_INBOX = Kind("audit-inbox/{id}")  # entries that the leader has yet to add to the audit log
@@ -100,38 +98,38 @@ CA_CRL_ADDITION = Kind("private-ca/crl-additions/{id}")  # revoked serial number
 CA_EXPIRED_SERIALS = Kind("private-ca/expired/{id}")  # serial numbers that have left a CRL because they expired
 CA_RETIRED_ROOTS = Kind("private-ca/retired-roots")  # roots that are no longer in the trust bundle
 CA_VERSION = Kind("private-ca/version")  # changes with the CRLs and roots, so that no node serves old ones
-DELETION = Kind("deletions/{certificate}")  # in progress, with revocation
-DISCLOSURE = Kind("disclosed/{certificate}")  # that its key was disclosed
-ENDED_SESSION = Kind("ended-sessions/{until-digest}")  # who has logged out of the web UI
+DELETION = Kind("deletions/{certificate}")  # a deletion in progress, with revocation
+DISCLOSURE = Kind("disclosed/{certificate}")  # marks a private key as disclosed
+ENDED_SESSION = Kind("ended-sessions/{until-digest}")  # a web UI session that has logged out
 FENCE = Kind("fence")  # the leader, its term, and the voters
-HOST = Kind("hosts/{owner}/{host}")  # its last report
-HOUSE_CA = Kind("house-ca")  # the CA in embedded storage, with its keys
+HOST = Kind("hosts/{owner}/{host}")  # a host's last report
+HOUSE_CA = Kind("house-ca")  # the private CA in embedded storage, with its keys
 HOUSE_REVOKED = Kind("house-ca-revoked/{serial}")  # a certificate that any private CA has revoked
-IDENTITY = Kind("identity")  # what tells this storage from any other
-INVITATION = Kind("invitations/{id}")  # what a new node needs, encrypted
-KEPT_ENTRIES = Kind("kept-entries")  # how often owners have ordered, and similar limits
-KEY_SEARCH = Kind("pasted-keys")  # how far storage was searched for them
-LAST_BACKUP = Kind("last-backup")  # when that was, if they are regular
+IDENTITY = Kind("identity")  # distinguishes this storage from any other
+INVITATION = Kind("invitations/{id}")  # the encrypted data that a joining node needs
+KEPT_ENTRIES = Kind("kept-entries")  # order counts per owner, and similar limits
+KEY_SEARCH = Kind("pasted-keys")  # progress of the search for pasted private keys
+LAST_BACKUP = Kind("last-backup")  # the time of the last scheduled backup
 LEFT_RECORD = Kind("left-records/{digest}")  # a TXT record that could not be removed yet
-NOTHING = Kind("nothing")  # a folder that is always empty: listing it costs the same however many secrets there are
-NOTIFICATIONS = Kind("notifications")  # what people were told about problems
-OPERATION = Kind("operations/{id}")  # on many certificates
-ORDER = Kind("orders/{certificate}")  # in progress
-PICTURE = Kind("picture")  # of all certificates, in the records below it
-PICTURE_CHANGES = Kind("picture/changes/{id}")  # which certificates have changed since then
-PICTURE_HEAD = Kind("picture/head")  # its layers
-PICTURE_PART = Kind("picture/parts/{layer}/{number}")  # of a layer
+NOTHING = Kind("nothing")  # always empty, so listing it is cheap however many secrets there are
+NOTIFICATIONS = Kind("notifications")  # the alerts for which notifications were sent
+OPERATION = Kind("operations/{id}")
+ORDER = Kind("orders/{certificate}")  # an order in progress
+PICTURE = Kind("picture")  # the folder of the certificate index snapshot
+PICTURE_CHANGES = Kind("picture/changes/{id}")  # certificates changed since the snapshot
+PICTURE_HEAD = Kind("picture/head")  # the list of layers
+PICTURE_PART = Kind("picture/parts/{layer}/{number}")  # one part of a layer
 QUEUED_REQUEST = Kind("queued-requests/{owner}/{digest}")  # a certificate request that waits for approval
-REPLACED_API_KEYS = Kind("replaced-api-keys")  # their hashes, and what they were replaced by
-REVOCATION = Kind("revocations/{certificate}/{serial}")  # in progress, of nothing else that the record has
+REPLACED_API_KEYS = Kind("replaced-api-keys")  # hashes of rotated keys and their replacements
+REVOCATION = Kind("revocations/{certificate}/{serial}")  # in progress, for this serial number only
 SESSION_KEY = Kind("session-key")  # seals logins to the web UI
-SIGHTINGS = Kind("sightings/{part}")  # certificates that others have seen
-TEAM = Kind("teams/{owner}")  # what an owner may have, and who acts for it
+SIGHTINGS = Kind("sightings/{part}")
+TEAM = Kind("teams/{owner}")  # an owner's limits and members
 UNREVOKED = Kind("unrevoked/{certificate}/{serial}")  # a valid certificate without a readable version
 
 
 def is_fence(path: str) -> bool:
-    """Return whether a path is that of the fence record, which can't wait: a leader that does not write steps down."""
+    """Return whether a path is the fence record. Its requests are urgent: a leader that can't write steps down."""
     return path.endswith(FENCE.at(""))
 
 
@@ -181,21 +179,21 @@ def _check_id(certificate_id: CertificateId) -> None:
 
 
 def check_owner(owner: str, where: str) -> None:
-    """Raise InvalidRequest for an owner who can't have certificates: our own records are where they would be."""
+    """Raise InvalidRequest for the owner name whose path holds the internal records."""
     if owner == _OURS:
-        told = "is reserved for records of ACME Manager, so it can't have certificates; choose another name"
-        raise InvalidRequest(f"invalid '{where}' parameter: '{owner}' {told}", where)
+        reason = "is reserved for records of ACME Manager, so it can't have certificates; choose another name"
+        raise InvalidRequest(f"invalid '{where}' parameter: '{owner}' {reason}", where)
 
 
 def _check_element(element: str, where: str) -> None:
-    wrong = ""
+    reason = ""
     if not element:
-        wrong = "is an empty path element"
+        reason = "is an empty path element"
     elif element in {".", ".."}:
-        wrong = "is a relative path"
+        reason = "is a relative path"
     elif "/" in element:
-        wrong = "contains a slash, which separates path elements"
+        reason = "contains a slash, which separates path elements"
     elif not element.isprintable():  # Vault's own rule for paths
-        wrong = "contains unprintable characters"
-    if wrong:
-        raise InvalidRequest(f"invalid '{where}' parameter: {element!r} {wrong}", where)
+        reason = "contains unprintable characters"
+    if reason:
+        raise InvalidRequest(f"invalid '{where}' parameter: {element!r} {reason}", where)

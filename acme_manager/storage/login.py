@@ -1,6 +1,6 @@
-"""Keeps us logged in to Vault: AppRole login, timely renewal, a new login when renewal no longer helps, and refusals.
+"""Maintains the Vault login: AppRole login, token renewal, re-login, and backoff after rejected credentials.
 
-Logins are single-flight: however many tasks lack a valid token, one of them logs in and all share the result.
+Logins are single-flight: however many tasks lack a valid token, one task logs in and all share the result.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ _log = structlog.get_logger(__name__)
 
 _REMINDER = 60.0
 _REVOCATION = 2.0
-_SHORTEST = 0.02  # never a busy loop, however short the configured pauses
+_SHORTEST = 0.02  # prevents a busy loop with a very short backoff
 # For how long a 403 that persists after a new login is blamed on the policy, so that not every call costs a login.
 _DENIED_FOR = 60.0
 
 
 @attrs.frozen
 class Granted:
-    """A token, its lifetime in seconds, and how often it can be used; 0 means no limit. `role` names the AppRole."""
+    """A Vault token with its lifetime in seconds and its number of uses (0: no limit). `role` names the AppRole."""
 
     token: str = attrs.field(repr=False)
     lease: float
@@ -52,13 +52,17 @@ class Granted:
 
 
 class Login:
-    """Manages the token of a transport's adapter."""
+    """Obtains and renews the token of a transport's adapter."""
 
     def __init__(
         self, config: VaultConfig, transport: VaultTransport, metrics: StorageMetrics, known: KnownCredentials
     ) -> None:
-        self._config, self._transport, self._metrics, self._known = config, transport, metrics, known
-        self._approle, self._tokens = AppRole(transport.adapter), Token(transport.adapter)
+        self._config = config
+        self._transport = transport
+        self._metrics = metrics
+        self._known = known
+        self._approle = AppRole(transport.adapter)
+        self._tokens = Token(transport.adapter)
         self._one_at_a_time = trio.Lock()
         self._attempts = 0
         self._trouble: StorageUnavailable | StorageDenied | None = None
@@ -66,9 +70,10 @@ class Login:
         self.uses = 0  # how often each token can be used; 0: no limit
         self._lease = math.inf  # seconds granted at login
         self._renew_at = math.inf
-        self._life: tuple[str, SecretIdLife | None] = ("", None)  # of a secret ID
+        self._life: tuple[str, SecretIdLife | None] = ("", None)  # a secret ID and its validity
         self._lease_changed = trio.lowlevel.ParkingLot()
-        self._denied, self._denied_until = "", -math.inf
+        self._denied = ""
+        self._denied_until = -math.inf
 
     async def token(self) -> str:
         """Return the current token; log in if there is none. Raises StorageUnavailable, StorageDenied."""
@@ -87,15 +92,17 @@ class Login:
         return True
 
     def note_denied(self) -> None:
-        """Note that a new token was refused too: for a while, a 403 is blamed on the policy."""
-        self._denied, self._denied_until = self._transport.adapter.token or "", trio.current_time() + _DENIED_FOR
+        """Record that a new token was rejected too, so that a 403 is blamed on the policy for a while."""
+        self._denied = self._transport.adapter.token or ""
+        self._denied_until = trio.current_time() + _DENIED_FOR
 
     async def keep_logged_in(self) -> None:
-        """Log in, then renew at two thirds of each lease, forever. While Vault is unavailable, keep trying.
+        """Log in, then renew at two thirds of each lease, forever. Retry while Vault is unavailable.
 
-        While credentials are not tried again, each minute counts as a failed login, so that alerts go on.
+        While rejected credentials are blocked, each minute counts as a failed login, so that alerts keep firing.
         """
-        failures, last_refusal = 0, None
+        failures = 0
+        last_rejection = None
         while True:
             try:
                 if self._transport.adapter.token is None:
@@ -104,21 +111,21 @@ class Login:
                     await self._renew()
             except (StorageUnavailable, StorageDenied) as error:
                 now = trio.current_time()
-                refusal = self._known.refusal(self._config, now) if isinstance(error, StorageDenied) else None
-                if refusal is not None and refusal is last_refusal:
+                rejection = self._known.refusal(self._config, now) if isinstance(error, StorageDenied) else None
+                if rejection is not None and rejection is last_rejection:
                     self._metrics.logins.failed.inc()
-                last_refusal = refusal
-                wait = max(refusal.until - now if refusal else self._config.pauses.after(failures), _SHORTEST)
-                again = round(wait, 3)
+                last_rejection = rejection
+                delay = max(rejection.until - now if rejection else self._config.pauses.after(failures), _SHORTEST)
+                retry_in = round(delay, 3)
                 _log.warning(
                     "can't log in to storage or renew the login; retrying. If this persists, check that storage is "
                     "reachable and that the credentials are correct",
                     url=self._config.url,
                     reason=error,
-                    retry_in=again,
+                    retry_in=retry_in,
                 )
-                with trio.move_on_after(min(wait, _REMINDER) if refusal else wait):
-                    await self._lease_changed.park()  # other credentials may work before
+                with trio.move_on_after(min(delay, _REMINDER) if rejection else delay):
+                    await self._lease_changed.park()  # new credentials end the wait early
                 failures += 1
                 continue
             failures = 0
@@ -126,37 +133,41 @@ class Login:
                 await self._lease_changed.park()
 
     def try_again(self) -> None:
-        """Try refused credentials at once: somebody may have corrected them in Vault."""
+        """Retry rejected credentials immediately, because an administrator may have fixed them in Vault."""
         self._known.forget(self._config)
         self._lease_changed.unpark_all()
 
     async def life_of_secret_id(self) -> SecretIdLife | None:
-        """Return how long our secret ID can be used; None if Vault does not tell: older policies don't let us ask.
+        """Return how long the secret ID can be used, or None if unknown: older policies deny the lookup.
 
-        Vault forgets one that has expired or is used up. Then its last answer still holds, but for the logins.
+        Vault forgets a secret ID that has expired or is used up. The last known period is then returned, with no logins
+        left.
         """
-        role, mount, config = self._role, clean_prefix(self._config.mount_path), self._config
-        known = self._life[1] if self._life[0] == config.secret_id else None
+        role = self._role
+        mount = clean_prefix(self._config.mount_path)
+        config = self._config
+        validity = self._life[1] if self._life[0] == config.secret_id else None
         with suppress(NoResponse, ErrorResponse, ValueError):
             secret = await self._secret_id(config)
-            found = await self._transport.run(
+            response = await self._transport.run(
                 lambda: self._approle.read_secret_id(role, secret, mount_point=mount),  # type: ignore[no-untyped-call]
                 abandon=True,
             )
-            if found:
-                made, ends = (
-                    datetime.fromisoformat(_member(found, f"{one}_time")) for one in ("creation", "expiration")
+            if response:
+                created_at, expires_at = (
+                    datetime.fromisoformat(_member(response, f"{event}_time")) for event in ("creation", "expiration")
                 )
-                left = int(_member(found, "secret_id_num_uses")) or math.inf
-                known = SecretIdLife((made, ends) if ends > made else None, left)
+                logins_left = int(_member(response, "secret_id_num_uses")) or math.inf
+                validity = SecretIdLife((created_at, expires_at) if expires_at > created_at else None, logins_left)
             else:
-                known = SecretIdLife(known.period if known else None, 0)
-        self._life = config.secret_id, known
-        return known
+                validity = SecretIdLife(validity.period if validity else None, 0)
+        self._life = config.secret_id, validity
+        return validity
 
     async def log_out(self) -> None:
-        """Revoke the token, so that it does not outlive us. Failing to is harmless: it expires anyway."""
-        token, self._transport.adapter.token = self._transport.adapter.token, None
+        """Revoke the token, so that it does not outlive the process. A failure is harmless: the token expires."""
+        token = self._transport.adapter.token
+        self._transport.adapter.token = None
         if token is not None:
             await self._revoke(token)
 
@@ -166,29 +177,32 @@ class Login:
 
         Whichever of the two tokens is not in use afterwards is revoked. Raises ConfigInvalid if the login fails.
         """
-        granted, unused = None, None
+        token_lease = None
+        unused_token = None
 
-        def step() -> None:
-            nonlocal unused
+        def switch_login() -> None:
+            nonlocal unused_token
             self._config = config
-            if granted is not None:
-                unused = self._transport.adapter.token
-                self._accept(granted)
+            if token_lease is not None:
+                unused_token = self._transport.adapter.token
+                self._accept(token_lease)
 
         try:
             if credentials(config) != credentials(self._config):
                 try:
-                    async with self._one_at_a_time:  # not while others prepare, who may need storage, and so a login
-                        granted = await self._ask_for_token(config)
+                    async with (
+                        self._one_at_a_time
+                    ):  # released before the yield: other components may need a login to prepare
+                        token_lease = await self._ask_for_token(config)
                 except (StorageUnavailable, StorageDenied) as error:
-                    why = f"the login with the new settings fails: {error}"
-                    raise ConfigInvalid("config", [Complaint("storage.vault", why)]) from error
-                unused = granted.token
-            yield step
+                    message = f"the login with the new settings fails: {error}"
+                    raise ConfigInvalid("config", [Complaint("storage.vault", message)]) from error
+                unused_token = token_lease.token
+            yield switch_login
         finally:
-            if unused is not None:
+            if unused_token is not None:
                 with trio.move_on_after(_REVOCATION, shield=True):
-                    await self._revoke(unused)
+                    await self._revoke(unused_token)
 
     async def _revoke(self, token: str) -> None:
         try:
@@ -200,26 +214,27 @@ class Login:
             )
 
     async def _log_in(self, instead_of: str | None) -> str:
-        """Get a token, unless another task has just got one or failed to."""
-        seen = self._attempts
+        """Log in and return the token, or share the result of a login that another task has just attempted."""
+        attempts_before = self._attempts
         async with self._one_at_a_time:
             current: str | None = self._transport.adapter.token
             if current is not None and current != instead_of:
                 return current
-            if self._trouble and self._attempts != seen:
+            if self._trouble and self._attempts != attempts_before:
                 raise type(self._trouble)(str(self._trouble)) from self._trouble.__cause__
             config = self._config
             try:
-                granted = await self._ask_for_token(config)
+                token_lease = await self._ask_for_token(config)
             except (StorageUnavailable, StorageDenied) as error:
-                self._attempts, self._trouble = self._attempts + 1, error
+                self._attempts = self._attempts + 1
+                self._trouble = error
                 raise
             self._attempts += 1
             if credentials(config) == credentials(self._config):
-                self._accept(granted)
-            else:  # others have taken over meanwhile
+                self._accept(token_lease)
+            else:  # the credentials were reconfigured meanwhile
                 with trio.move_on_after(_REVOCATION):
-                    await self._revoke(granted.token)
+                    await self._revoke(token_lease.token)
             return str(self._transport.adapter.token)
 
     async def _ask_for_token(self, config: VaultConfig) -> Granted:
@@ -227,12 +242,12 @@ class Login:
 
         Raises StorageUnavailable, StorageDenied.
         """
-        if refusal := self._known.refusal(config, trio.current_time()):
-            raise StorageLoginRefused(refusal.reason)
+        if rejection := self._known.refusal(config, trio.current_time()):
+            raise StorageLoginRefused(rejection.reason)
         try:
             with self._metrics.logins.count():
                 role, secret, mount = config.role_id, await self._secret_id(config), clean_prefix(config.mount_path)
-                granted = _granted(
+                token_lease = _granted(
                     await self._transport.run(
                         lambda: self._approle.login(role, secret, use_token=False, mount_point=mount), abandon=True
                     )
@@ -240,29 +255,31 @@ class Login:
         except (NoResponse, ErrorResponse) as error:
             if isinstance(error, NoResponse) or may_pass(error):
                 raise in_our_words(error, Need("update", login_path(config))) from error
-            refused = error
+            login_error = error
         else:
             self._known.forget(config)
-            return granted
-        now, at = trio.current_time(), SystemClock().now()
-        refusal = await trio.to_thread.run_sync(self._known.refused, config, refused, now, at)
-        raise StorageLoginRefused(refusal.reason) from refused
+            return token_lease
+        now = trio.current_time()
+        wall_time = SystemClock().now()
+        rejection = await trio.to_thread.run_sync(self._known.refused, config, login_error, now, wall_time)
+        raise StorageLoginRefused(rejection.reason) from login_error
 
     async def _secret_id(self, config: VaultConfig) -> str:
-        """Return the secret ID. If it is wrapped, check first who has wrapped it, as Vault's own agent does."""
-        given, expected = config.secret_id, config.secret_id_response_wrapping_path
-        if not expected:
-            return given
-        if given not in self._known.unwrapped:
-            post = partial(self._transport.adapter_for(given).post, json={})
+        """Return the secret ID. If it is wrapped, verify the creation path before unwrapping, as Vault Agent does."""
+        configured_id = config.secret_id
+        expected_path = config.secret_id_response_wrapping_path
+        if not expected_path:
+            return configured_id
+        if configured_id not in self._known.unwrapped:
+            post = partial(self._transport.adapter_for(configured_id).post, json={})
             path = _member(
                 await self._transport.run(partial(post, "/v1/sys/wrapping/lookup"), abandon=True), "creation_path"
             )
-            if path != expected:
-                raise ErrorResponse(400, [f"the wrapping token was created at '{path}', not at '{expected}'"], {})
-            found = await self._transport.run(partial(post, "/v1/sys/wrapping/unwrap"), abandon=False)
-            self._known.unwrapped[given] = _member(found, "secret_id")
-        return self._known.unwrapped[given]
+            if path != expected_path:
+                raise ErrorResponse(400, [f"the wrapping token was created at '{path}', not at '{expected_path}'"], {})
+            response = await self._transport.run(partial(post, "/v1/sys/wrapping/unwrap"), abandon=False)
+            self._known.unwrapped[configured_id] = _member(response, "secret_id")
+        return self._known.unwrapped[configured_id]
 
     def _accept(self, granted: Granted) -> None:
         self._trouble = None
@@ -309,7 +326,7 @@ def _member(answer: Mapping[str, Any], name: str) -> str:
 
 
 def _granted(answer: Mapping[str, Any]) -> Granted:
-    """Return what a response grants. Raises ErrorResponse if it grants nothing."""
+    """Return the token in a login or renewal response. Raises VaultResponseError if there is no token."""
     try:
         auth = answer["auth"]
         role = str((auth.get("metadata") or {}).get("role_name", ""))
@@ -318,18 +335,18 @@ def _granted(answer: Mapping[str, Any]) -> Granted:
         raise ErrorResponse(502, ["the response to the login contains no token; is this Vault?"], {}) from error
 
 
-# Vault and OpenBao count refused logins by role ID, which all nodes share: five lock it for 15 minutes, and the count
-# starts anew only after 15 minutes without a refusal. So refused credentials are tried again on the hour, by all nodes
-# at the same time: spread over the hour, the attempts of a few nodes would add up, and lock out those that are in
-# order.
+# Vault and OpenBao count failed logins by role ID, which all nodes share: five failures lock the role ID for 15
+# minutes, and the count resets only after 15 minutes without a failure. So all nodes retry rejected credentials
+# together, on the hour. Spread over the hour, the attempts of a few nodes would add up and lock out the nodes with
+# correct credentials.
 _SHORTEST_REST = timedelta(minutes=30)
-_COUNTED = "invalid role or secret ID"  # what Vault and OpenBao say of the logins that they count
-_UNCOUNTED = timedelta(minutes=1)  # after any other refusal: the role ID is locked, or there is no method
+_COUNTED = "invalid role or secret ID"  # marks the failures that count towards a lockout
+_UNCOUNTED = timedelta(minutes=1)  # e.g. the role ID is locked, or the auth method is missing
 _WRAPPING_TOKENS = ("hvs.", "s.")
 
 
 class LoginRefusal(msgspec.Struct, frozen=True):
-    """Why a login was refused. `counted` means that Vault may have counted it."""
+    """A rejected login. `counted` means that Vault may have counted it towards a lockout."""
 
     reason: str
     until: float
@@ -344,10 +361,10 @@ class SecretIdLife(msgspec.Struct, frozen=True):
 
 
 class KnownCredentials:
-    """What this process has learned about credentials. Whoever opens storage repeatedly should keep it.
+    """Remembers unwrapped secret IDs and rejected credentials. Reuse one instance when opening storage repeatedly.
 
-    What Vault has counted is also kept in `file`, if there is one, for the next process. Whoever has a file also calls
-    `forget` when people reload the server.
+    Rejections that count towards a lockout are also saved in `file`, if given, for the next process. A caller that
+    passes a file must call `clear_rejection` when the server is reloaded.
     """
 
     def __init__(self, file: Path | None = None) -> None:
@@ -356,34 +373,36 @@ class KnownCredentials:
         self._refusals: dict[tuple[str, ...], LoginRefusal] = {}
 
     def refusal(self, config: VaultConfig, now: float) -> LoginRefusal | None:
-        """Return why not to log in with these credentials yet, if they have been refused."""
-        found = self._refusals.get(credentials(config))
-        return found if found is not None and now < found.until else None
+        """Return the rejection that still blocks a login with these credentials, if any."""
+        rejection = self._refusals.get(credentials(config))
+        return rejection if rejection is not None and now < rejection.until else None
 
     def recall(self, config: VaultConfig, now: float, at: datetime) -> None:
-        """Learn from the file whether an earlier process was refused with these credentials; the clock shows `at`."""
-        kept = read_refusal(self._file) if self._file else None
-        if kept is not None and kept.holds(credentials(config), at):
-            left = (kept.until - at).total_seconds()
-            self._refusals[credentials(config)] = LoginRefusal(kept.reason, now + left, counted=True)
+        """Load an earlier process's rejection of these credentials from the file. `now` is Trio's time."""
+        saved = read_refusal(self._file) if self._file else None
+        if saved is not None and saved.holds(credentials(config), at):
+            seconds_left = (saved.until - at).total_seconds()
+            self._refusals[credentials(config)] = LoginRefusal(saved.reason, now + seconds_left, counted=True)
 
     def refused(self, config: VaultConfig, error: ErrorResponse, now: float, at: datetime) -> LoginRefusal:
-        """Note a refusal at `now`, which is `at` on the clock. While the role ID is locked, nothing is counted."""
-        before = self._refusals.get(credentials(config))
-        wrong = _COUNTED in str(error) or (error.status == 403 and before is not None and before.counted)
-        counted = wrong and config.socket is None
-        again = next_attempt(at) if counted else at + _UNCOUNTED
-        sooner = "after a reload, or as soon as they change" if self._file else "or as soon as they change"
-        when = f"at {again:%H:%M} UTC, {sooner}" if counted else "every minute"
-        reason = f"{_explained(error, config)}. These credentials are tried again {when}"
-        refusal = LoginRefusal(reason, now + (again - at).total_seconds(), counted)
-        self._refusals[credentials(config)] = refusal
+        """Record a rejected login. `now` is Trio's time. Vault counts no failures while the role ID is locked."""
+        previous = self._refusals.get(credentials(config))
+        has_wrong_credentials = _COUNTED in str(error) or (
+            error.status == 403 and previous is not None and previous.counted
+        )
+        counted = has_wrong_credentials and config.socket is None
+        retry_at = next_attempt(at) if counted else at + _UNCOUNTED
+        early_retry_hint = "after a reload, or as soon as they change" if self._file else "or as soon as they change"
+        retry_schedule = f"at {retry_at:%H:%M} UTC, {early_retry_hint}" if counted else "every minute"
+        reason = f"{_explained(error, config)}. These credentials are tried again {retry_schedule}"
+        rejection = LoginRefusal(reason, now + (retry_at - at).total_seconds(), counted)
+        self._refusals[credentials(config)] = rejection
         if counted and self._file:
-            KeptRefusal(at=at, until=again, reason=reason).write(self._file, credentials(config))
-        return refusal
+            KeptRefusal(at=at, until=retry_at, reason=reason).write(self._file, credentials(config))
+        return rejection
 
     def forget(self, config: VaultConfig) -> None:
-        """Forget that these credentials were refused: they were accepted, or somebody wants them to be tried."""
+        """Clear the rejection of these credentials, after a successful login or on an administrator's request."""
         self._refusals.pop(credentials(config), None)
         if self._file:
             with suppress(OSError):
@@ -408,37 +427,38 @@ def login_path(config: VaultConfig) -> str:
 
 def _explained(error: ErrorResponse, config: VaultConfig) -> str:
     namespace = f"the namespace ({config.namespace or 'none'}, read at each start)"
-    said = f"{error.whose} rejects the AppRole login at {login_path(config)}: {error}"
+    message = f"{error.whose} rejects the AppRole login at {login_path(config)}: {error}"
     if config.socket is not None:
-        return f"{said}. The login is derived from the storage secret: check that all nodes have the same secret"
+        return f"{message}. The login is derived from the storage secret: check that all nodes have the same secret"
     if error.status == 403:
         return (
-            f"{said}. Vault may have locked the role ID after several failed logins from any node; it then rejects "
+            f"{message}. Vault may have locked the role ID after several failed logins from any node; it then rejects "
             "even correct credentials, by default for 15 minutes. To unlock it: vault write -f "
             "sys/locked-users/ACCESSOR/unlock/ROLE_ID, with the accessor from vault auth list. Otherwise, check "
             f"mount_path and {namespace}"
         )
     if "wrapping token is not valid" in str(error):
         return (
-            f"{said}. A wrapping token works once: put a new one in secret_id before each start. If this token was "
+            f"{message}. A wrapping token works once: put a new one in secret_id before each start. If this token was "
             "new, someone else may have used it: destroy its secret ID"
         )
     if config.secret_id.startswith(_WRAPPING_TOKENS) and not config.secret_id_response_wrapping_path:
         page = manual("installation/vault.md")
-        return f"{said}. If secret_id is a wrapping token, set secret_id_response_wrapping_path, as in {page}"
+        return f"{message}. If secret_id is a wrapping token, set secret_id_response_wrapping_path, as in {page}"
     if _COUNTED not in str(error):
-        return said
+        return message
     return (
-        f"{said}. Check role_id, secret_id and mount_path of storage.vault, {namespace}, and whether the secret ID "
+        f"{message}. Check role_id, secret_id and mount_path of storage.vault, {namespace}, and whether the secret ID "
         "has expired or is used up (token_num_uses on the role uses it up quickly)"
     )
 
 
 class KeptRefusal(msgspec.Struct, frozen=True, kw_only=True):
-    """A refused login on disk: each process that a service manager or a person starts would otherwise be refused once.
+    """A rejected login, saved on disk so that restarts do not each cause another failed login.
 
-    Credentials were refused `at` a time, and are not tried `until` another. `mark` has 16 bits of their salted hash:
-    who gets a copy can find neither them, nor the right ones from which they may differ by a typing error.
+    The credentials were rejected `at` one time, and are not retried `until` another. `mark` has only 16 bits of their
+    salted hash, so a copy of the file reveals neither these credentials nor the correct ones, which may differ only by
+    a typing error.
     """
 
     at: datetime
@@ -448,15 +468,18 @@ class KeptRefusal(msgspec.Struct, frozen=True, kw_only=True):
     mark: str = ""
 
     def holds(self, credentials: Sequence[str], now: datetime) -> bool:
-        """Return whether it is about these credentials; after a clock was set back, nobody knows."""
+        """Return whether the rejection is for these credentials and still active.
+
+        False after the clock was set back.
+        """
         return self.mark == self._mark(credentials) and self.at <= now < self.until
 
     def write(self, file: Path, credentials: Sequence[str]) -> None:
-        """Keep it in a file. If that fails, it is forgotten at the next start."""
+        """Save the rejection to a file. If that fails, the next start does not know about the rejection."""
         try:
             file.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
-            with replacement(file) as new:
-                new.write(msgspec.json.encode(msgspec.structs.replace(self, mark=self._mark(credentials))))
+            with replacement(file) as output:
+                output.write(msgspec.json.encode(msgspec.structs.replace(self, mark=self._mark(credentials))))
         except OSError as error:
             _log.warning(
                 "can't record on disk that Vault rejected the credentials; a restart retries them immediately, which "
@@ -470,7 +493,7 @@ class KeptRefusal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_refusal(file: Path) -> KeptRefusal | None:
-    """Return what is kept in a file, if that can be read."""
+    """Return the login rejection that is saved in a file, or None if the file can't be read."""
     with suppress(OSError, ValueError):
         return msgspec.json.decode(file.read_bytes(), type=KeptRefusal)
     return None

@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.errors import RecordTooLarge, StaleVersion
 
-_ANSWERS = (StaleVersion, RecordTooLarge)  # Vault works: somebody else was faster, or the record exceeds a limit
+_ANSWERS = (StaleVersion, RecordTooLarge)  # Vault works: a concurrent write won, or a record is too large
 
 
 class Outcomes(msgspec.Struct, frozen=True):
@@ -21,7 +21,10 @@ class Outcomes(msgspec.Struct, frozen=True):
 
     @contextmanager
     def count(self) -> Iterator[None]:
-        """Count the block as a success, or as a failure if it raises. Cancellation and `_ANSWERS` are not counted."""
+        """Count the block as a success, or as a failure if it raises.
+
+        Cancellation and `_UNCOUNTED_ERRORS` are ignored.
+        """
         try:
             yield
         except _ANSWERS:
@@ -39,30 +42,32 @@ class StorageMetrics:
     """
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        def counter(name: str, told: str, *labels: str) -> Counter:
-            return Counter(f"acme_manager_vault_{name}", told, labels, registry=registry)
+        def create_counter(name: str, description: str, *labels: str) -> Counter:
+            return Counter(f"acme_manager_vault_{name}", description, labels, registry=registry)
 
-        def outcomes(name: str, what: str) -> Outcomes:
-            success = counter(f"{name}_success", f"{what} that succeeded.")
-            return Outcomes(success, counter(f"{name}_failed", f"{what} that failed."))
+        def create_outcome_counters(name: str, subject: str) -> Outcomes:
+            success = create_counter(f"{name}_success", f"{subject} that succeeded.")
+            return Outcomes(success, create_counter(f"{name}_failed", f"{subject} that failed."))
 
         self.secrets = {
-            "get": outcomes("get_secret", "Reads of secrets in Vault"),
-            "put": outcomes("put_secret", "Writes of secrets to Vault"),
-            "delete": outcomes("delete_secret", "Deletions of secrets in Vault"),
+            "get": create_outcome_counters("get_secret", "Reads of secrets in Vault"),
+            "put": create_outcome_counters("put_secret", "Writes of secrets to Vault"),
+            "delete": create_outcome_counters("delete_secret", "Deletions of secrets in Vault"),
         }
         labels = ("secret_type", "operation", "status")  # the first is certificate, token or unknown
-        self.by_type = counter("secret_operations", "Operations on secrets in Vault.", *labels)
-        self.logins = outcomes("login", "AppRole logins at Vault")
-        self.retries = counter("request_retries", "Requests to Vault that were retried after a temporary failure.")
-        told = "Records that Vault refused because they exceed one of its limits."
-        self.too_large = counter("records_too_large", told)
-        told = "Records written that Vault will delete automatically (delete_version_after)."
-        self.expiring = counter("expiring_records", told)
+        self.by_type = create_counter("secret_operations", "Operations on secrets in Vault.", *labels)
+        self.logins = create_outcome_counters("login", "AppRole logins at Vault")
+        self.retries = create_counter(
+            "request_retries", "Requests to Vault that were retried after a temporary failure."
+        )
+        description = "Records that Vault refused because they exceed one of its limits."
+        self.too_large = create_counter("records_too_large", description)
+        description = "Records written that Vault will delete automatically (delete_version_after)."
+        self.expiring = create_counter("expiring_records", description)
 
     @contextmanager
     def secret(self, operation: str, secret_type: str) -> Iterator[None]:
-        """Count the block in the same way as Outcomes.count."""
+        """Count the block like `OutcomeCounters.count_outcome`, by operation and by secret type."""
         by_type = Outcomes(*(self.by_type.labels(secret_type, operation, status) for status in ("success", "failed")))
         with self.secrets[operation].count(), by_type.count():
             yield

@@ -1,4 +1,4 @@
-"""The PKI engine of the Vault or OpenBao that is the storage: a CA that others maintain."""
+"""Client for a PKI engine in the Vault or OpenBao that also serves as storage."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _STORAGE_FAULT = re.compile(  # the engine also passes on errors of the server a
 
 @attrs.frozen(eq=False, repr=False)
 class PkiEngine:
-    """One engine, by the path where it is mounted."""
+    """A Vault PKI engine, identified by its mount path."""
 
     path: str
     _client: VaultClient
@@ -38,33 +38,33 @@ class PkiEngine:
 
     async def ask(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """Return the data of a response. See issuance/pki_engine.py for the errors."""
-        need = Need(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
+        permission = Need(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
         builds_crl = _MAY_BUILD_CRL.fullmatch(path) is not None
 
-        def draft() -> httpx.Request:
-            request = self._request(method, f"/v1/{need.path}", json=body)
+        def build_request() -> httpx.Request:
+            request = self._request(method, f"/v1/{permission.path}", json=body)
             return with_read_timeout(request, CRL_BUILD_TIMEOUT_SECONDS) if builds_crl else request
 
         try:
-            answer = await self._client.ask(
-                need,
-                draft,
+            response = await self._client.ask(
+                permission,
+                build_request,
                 abandon=builds_crl or method in _CAPABILITIES,  # a node that stops must not wait that long
                 is_lasting=_is_fault_of_engine,
             )
         except StorageDenied as error:
             page = manual("certificates/private-ca.md")
             raise AccountRefused(
-                f"storage denies {need}; add this permission to the server's Vault policy, as described in {page}"
+                f"storage denies {permission}; add this permission to the server's Vault policy, as described in {page}"
             ) from error
         except ErrorResponse as refusal:
             error_class = PrivateCaFault if _is_fault_of_engine(refusal) else IssuanceFailed
-            raise error_class(f"{refusal.whose} refuses {need}: {_explanation(refusal)}") from refusal
-        lease = {"lease_id": answer["lease_id"]} if answer.get("lease_id") else {}
-        return {**(answer.get("data") or {}), **lease}
+            raise error_class(f"{refusal.whose} refuses {permission}: {_explanation(refusal)}") from refusal
+        lease = {"lease_id": response["lease_id"]} if response.get("lease_id") else {}
+        return {**(response.get("data") or {}), **lease}
 
     async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
-        """Return the data at a path, or nothing if the policy does not allow reading it. Raises as `ask` does."""
+        """Return the data at a path, or nothing if the policy denies reading it. Raises like `send_request`."""
         if not await self._client.is_allowed(Need("read", f"{self.path}/{path}")):
             return {}
         return await self.ask("GET", path)

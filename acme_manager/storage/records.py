@@ -1,4 +1,4 @@
-"""Our own records in storage, a kind at a time, and the keys that all nodes share."""
+"""Typed access to ACME Manager's own records in storage, and to the keys that all nodes share."""
 
 from __future__ import annotations
 
@@ -27,42 +27,51 @@ T = TypeVar("T")
 
 @attrs.frozen(eq=False, repr=False)
 class Records(Generic[T]):
-    """The records of one kind. `names` are those of `Kind.at`. Everything raises StorageUnavailable, StorageDenied."""
+    """Reads and writes the records of one kind.
+
+    `names` are the path elements of `RecordKind.build_path`. Every method raises StorageUnavailable and StorageDenied.
+    """
 
     storage: Storage
-    prefix: str  # of certificates
+    prefix: str  # the certificate prefix
     kind: Kind
-    read: type[T] | Callable[[Mapping[str, Any]], T]  # their type, if they have its form, or what raises ValueError
+    read: type[T] | Callable[[Mapping[str, Any]], T]  # the record type, or a decoder that raises ValueError
     write: Callable[[T], Mapping[str, Any]] = msgspec.to_builtins
 
     async def all(self, *names: str | CertificateId) -> Mapping[str, T]:
-        """Return those in a folder by their paths, except for what can't be read, which is logged."""
+        """Return the records in a folder, by path. Unreadable records are logged and skipped."""
         paths = await self.storage.list(self.kind.at(self.prefix, *names))
-        found = zip(paths, await together(self.at, paths, at_once=_AT_ONCE), strict=True)
-        return {path: record for path, (record, _) in found if record is not None}
+        results = zip(paths, await together(self.at, paths, at_once=_AT_ONCE), strict=True)
+        return {path: record for path, (record, _) in results if record is not None}
 
     async def get(self, *names: str | CertificateId) -> tuple[T | None, int]:
-        """Return a record and its version; None if there is none, or none that can be read."""
+        """Return a record and its version. The record is None if it is missing or unreadable."""
         return await self.at(self.kind.at(self.prefix, *names))
 
     async def at(self, path: str) -> tuple[T | None, int]:
-        """Return what `get` does, by the path of the record."""
-        found, read = await self.storage.get(path), self.read
-        if not found.value:
-            return None, found.version
+        """Return the record at a path and its version, like `get`."""
+        stored = await self.storage.get(path)
+        decode = self.read
+        if not stored.value:
+            return None, stored.version
         try:
-            return msgspec.convert(found.value, read) if isinstance(read, type) else read(found.value), found.version
-        except ValueError as error:  # written by another version, or edited by hand
+            return msgspec.convert(stored.value, decode) if isinstance(decode, type) else decode(
+                stored.value
+            ), stored.version
+        except ValueError as error:  # written by another version, or edited manually
             _log.error(
                 "skipping a record in storage that can't be read; it was edited manually or written by another "
                 "version. Restore the record from a backup, or delete it",
                 key=path,
                 error=str(error),
             )
-            return None, found.version
+            return None, stored.version
 
     async def put(self, record: T, *names: str | CertificateId, expected: int | None = None) -> int:
-        """Write a record in the place of the `expected` version, or of any, which is returned. Raises StaleVersion."""
+        """Write a record over the `expected` version, or over any version if that is None.
+
+        Returns the version that was replaced. Raises StaleVersion.
+        """
         value = {"owner": RECORD_OWNER, **self.write(record)}
         return await self._write(self.kind.at(self.prefix, *names), value, expected)
 
@@ -80,27 +89,27 @@ class Records(Generic[T]):
         return version
 
 
-_PATIENCE = 5.0  # seconds for storage to answer while somebody is waiting
+_PATIENCE = 5.0  # for storage to respond while a client is waiting
 
 
 async def read_or_make(
     storage: Storage, where: str, clock: Clock, *, read: Callable[[str], bytes], make: Callable[[], bytes]
 ) -> bytes:
-    """Return the key in a secret, as `read` does; if that returns none, store what `make` returns, for all nodes.
+    """Return the key that all nodes share at `path`, creating it if `parse_key` finds none.
 
     Raises StorageUnavailable, StorageDenied.
     """
     while True:
-        found = await storage.get(where)
-        if found.value is not None and (key := read(str(found.value.get("key")))):
+        stored = await storage.get(where)
+        if stored.value is not None and (key := read(str(stored.value.get("key")))):
             return key
         record = {"key": make().decode(), "made": clock.now().isoformat()}
         with suppress(StaleVersion):  # another node was faster
-            await storage.put(where, record, expected=found.version)
+            await storage.put(where, record, expected=stored.version)
 
 
 def in_time() -> AbstractContextManager[object]:
-    """Raise StorageUnavailable if it takes too long to read what somebody waits for."""
+    """Return a context manager that raises StorageUnavailable if a client waits too long for storage."""
     return ending_after(
         _PATIENCE,
         StorageUnavailable(

@@ -35,17 +35,17 @@ Draft = Callable[[], httpx.Request]
 
 _REDIRECTS = frozenset({301, 302, 307, 308})
 _OF_GATEWAYS = frozenset({502, 503, 504})
-_ALIKE = frozenset({404, 413, 429})  # mean the same whoever answers; other refusals are Vault's only if it says why
-_LEADERLESS = b"active cluster node not found"  # what a standby says with status 500
+_ALIKE = frozenset({404, 413, 429})  # same meaning from a proxy; others are Vault's only with a reason
+_LEADERLESS = b"active cluster node not found"  # a standby sends this with status 500
 _MOST_REDIRECTS = 3  # the active node may change meanwhile
-_IDLE = 30.0  # seconds after which an idle connection is no longer used
-_PHASES = 4  # of a request, each limited by the timeout: connecting, sending, response head, response body
+_IDLE = 30.0  # older idle connections are not reused
+_PHASES = 4  # each limited by the timeout: connecting, sending, response head, response body
 _ROOTS = (
     "; for a private CA or a TLS proxy, add its root certificate to storage.vault.ca_file (restart if you set that "
     "for the first time)"
 )
-_EXTRA_SECONDS = "acme_manager.extra_seconds"  # an extension of requests
-_LARGEST = 128 * 1024 * 1024  # bytes of a response: four times the largest request that Vault accepts by default
+_EXTRA_SECONDS = "acme_manager.extra_seconds"
+_LARGEST = 128 * 1024 * 1024  # four times the largest request that Vault accepts by default
 
 
 def with_read_timeout(request: httpx.Request, seconds: float) -> httpx.Request:
@@ -82,11 +82,12 @@ class DraftingAdapter(Adapter):  # type: ignore[type-arg]  # generic only in its
         target = self.base_uri + url
         if kwargs.get("params"):
             target += "?" + urlencode(kwargs["params"])
-        sent, body = {**(headers or {}), **self._headers(method)}, b""
+        all_headers = {**(headers or {}), **self._headers(method)}
+        body = b""
         if kwargs.get("json") is not None:
             body = json.dumps(kwargs["json"], separators=(",", ":")).encode()
-            sent["Content-Type"] = "application/json"
-        return new_request(method, parse_url(target), sent, body, self._extensions)
+            all_headers["Content-Type"] = "application/json"
+        return new_request(method, parse_url(target), all_headers, body, self._extensions)
 
     def _headers(self, method: str) -> dict[str, str]:
         headers = {"X-Vault-Request": "true", **self._seen.headers(method)}
@@ -98,7 +99,7 @@ class DraftingAdapter(Adapter):  # type: ignore[type-arg]  # generic only in its
 
 
 class VaultTransport:
-    """The adapter, and the connections that carry its requests. Proxies are those of the process's environment.
+    """Sends the requests of an hvac adapter over pooled connections, using the proxies in the environment.
 
     `tls` is for another node's embedded storage.
     """
@@ -111,14 +112,15 @@ class VaultTransport:
         self._new_adapter = partial(DraftingAdapter, config.url, config.namespace, io_timeout, self.seen)
         self.adapter = self._new_adapter()
         self._embedded = config.socket is not None or tls is not None
-        self.shown: Callable[[], bytes] = bytes  # the certificate (PEM) of a Vault
+        self.shown: Callable[[], bytes] = bytes  # returns Vault's certificate (PEM)
         self._wire: Connections | KeptConnections
         if self._embedded:
             tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not used for a socket
             self._wire = KeptConnections(tls, most=connections, idle=_IDLE, path=config.socket)
         else:
             tls = FollowedTrust(partial(client_tls, config.ca_file), *filter(None, [config.ca_file]))
-            self._wire, self.shown = Connections(tls, os.environ, most=connections, idle=_IDLE), tls.shown
+            self._wire = Connections(tls, os.environ, most=connections, idle=_IDLE)
+            self.shown = tls.shown
         self.close = self._wire.aclose  # idle connections
         self._turns = trio.CapacityLimiter(connections)
         self._longest = _PHASES * io_timeout
@@ -129,80 +131,88 @@ class VaultTransport:
     def adapter_for(self, token: str) -> DraftingAdapter:
         """Create a second adapter, for requests with a token other than the current one."""
         adapter = self._new_adapter()
-        adapter.token, adapter.base_uri = token, self.adapter.base_uri
+        adapter.token = token
+        adapter.base_uri = self.adapter.base_uri
         return adapter
 
     async def run(self, draft: Draft, *, abandon: bool) -> dict[str, Any]:
         """Send a request and return the response's JSON; a response without a body is an empty dict.
 
-        With `abandon`, a cancelled caller leaves immediately: use it for reads. Without it, the caller waits for the
-        response, at most for the transport's timeout, and so knows what was done. Raises NoResponse and ErrorResponse.
+        With `abandon_on_cancel`, a cancelled caller returns immediately: use it for reads. Otherwise the caller waits
+        for the response, at most for the transport's timeout, and so knows the outcome. Raises VaultNoResponseError and
+        VaultResponseError.
 
-        Redirects are followed: that is how a standby node refers to the active one. Embedded storage has no active node
-        if it redirects, which leads to the last one, or says so.
+        Redirects are followed, because a standby uses them to refer to the active node. Embedded storage has no active
+        node if it reports so, or if it redirects, which would lead to the last active node.
         """
         async with Turn(self._turns):
-            with self._told(abandon=abandon) as limit:
+            with self._told(abandon=abandon) as timeout_scope:
                 if self.seen.index or self._embedded:
                     self.adapter.base_uri = self._unnamed.base_uri
                 else:
                     self.adapter.base_uri = await self._active_node.address()
-                request, redirects = draft(), 0
-                limit.deadline += request.extensions.get(_EXTRA_SECONDS, 0.0)
+                request = draft()
+                redirects = 0
+                timeout_scope.deadline += request.extensions.get(_EXTRA_SECONDS, 0.0)
                 while redirects <= _MOST_REDIRECTS:
-                    answer, body = await self._exchange(request)
-                    leaderless = answer.status_code == httpx.codes.INTERNAL_SERVER_ERROR and _LEADERLESS in body
-                    if self._embedded and (leaderless or answer.status_code in _REDIRECTS):
+                    response, body = await self._exchange(request)
+                    leaderless = response.status_code == httpx.codes.INTERNAL_SERVER_ERROR and _LEADERLESS in body
+                    if self._embedded and (leaderless or response.status_code in _REDIRECTS):
                         raise NoResponse("has no active node", self._server)
-                    if answer.status_code in _REDIRECTS:
-                        request = self._redirected(request, answer.headers.get("Location", ""))
+                    if response.status_code in _REDIRECTS:
+                        request = self._redirected(request, response.headers.get("Location", ""))
                         redirects += 1
                         continue
-                    self.seen.note(request.method, answer.headers)
-                    self.dated = answer.headers.get("Date", ""), trio.current_time()
+                    self.seen.note(request.method, response.headers)
+                    self.dated = response.headers.get("Date", ""), trio.current_time()
                     self._active_node.note(answered=True)
                     try:
-                        return _read(answer, body)
-                    except ErrorResponse as refusal:
-                        if not self.seen.may_ask_again(refusal):
+                        return _read(response, body)
+                    except ErrorResponse as error:
+                        if not self.seen.may_ask_again(error):
                             raise
-                    request, redirects = draft(), 0
+                    request = draft()
+                    redirects = 0
                 raise NoResponse("redirects too many times; it may have no active node", self._server)
 
     @contextmanager
     def _told(self, *, abandon: bool) -> Iterator[trio.CancelScope]:
-        """Limit the block in time, and say in its errors whose they are."""
+        """Limit the duration of the block, and add the backend name and namespace to its errors."""
         try:
-            with trio.fail_after(self._longest, shield=not abandon) as limit:
-                yield limit
+            with trio.fail_after(self._longest, shield=not abandon) as timeout_scope:
+                yield timeout_scope
         except trio.TooSlowError as error:
             raise NoResponse(f"did not send a complete response within {self._longest:g} s", self._server) from error
         except httpx.InvalidURL as error:
             raise NoResponse(_plain(error), self._server) from error
-        except ErrorResponse as refusal:
-            refusal.whose, refusal.namespace = whose(self._server), self.adapter.namespace or ""
+        except ErrorResponse as response_error:
+            response_error.whose = whose(self._server)
+            response_error.namespace = self.adapter.namespace or ""
             raise
 
     async def look(self, path: str) -> dict[str, Any]:
-        """Return what the server at `url` tells everybody, whatever its status. Raises NoResponse."""
+        """Return the JSON of a public endpoint at the configured URL, whatever the status.
+
+        Raises VaultNoResponseError.
+        """
         try:
             return _read(*await self._exchange(self._unnamed.get(f"/v1/{path}")))
-        except ErrorResponse as refusal:
-            return dict(refusal.body)
+        except ErrorResponse as error:
+            return dict(error.body)
 
     def _redirected(self, request: httpx.Request, location: str) -> httpx.Request:
-        onward = request.url.join(location)
-        if request.url.scheme == "https" and onward.scheme != "https":
+        target = request.url.join(location)
+        if request.url.scheme == "https" and target.scheme != "https":
             raise NoResponse("redirects to an address without TLS, where the token must not be sent", self._server)
         headers = [(name, value) for name, value in request.headers.raw if name.lower() != b"host"]
         return httpx.Request(
-            request.method, onward, headers=headers, content=request.content, extensions=request.extensions
+            request.method, target, headers=headers, content=request.content, extensions=request.extensions
         )
 
     async def _exchange(self, request: httpx.Request) -> tuple[httpx.Response, bytes]:
         try:
-            answer = await self._wire.handle_async_request(request)
-            body = await body_of(answer, _LARGEST)
+            response = await self._wire.handle_async_request(request)
+            body = await body_of(response, _LARGEST)
         except httpx.TransportError as error:
             self._active_node.note(answered=False)
             server = request.url.netloc.decode("ascii")
@@ -210,22 +220,23 @@ class VaultTransport:
             raise NoResponse(_plain(error, "" if self._embedded else _ROOTS), server + via) from error
         if body is None:
             raise ErrorResponse(501, [f"the response is larger than {_LARGEST // 2**20} MiB; is this Vault?"], {})
-        return answer, body
+        return response, body
 
 
 def _read(answer: httpx.Response, content: bytes) -> dict[str, Any]:
-    body, status = from_json(content) if content else {}, answer.status_code
+    body = from_json(content) if content else {}
+    status = answer.status_code
     if status in _OF_GATEWAYS and not (body and isinstance(body, dict)):
         raise ErrorResponse(
             status, ["a load balancer or proxy answered, but it can't reach a working Vault server"], {}
         )
     if not isinstance(body, dict):
         if 400 <= status < 500 and status not in _ALIKE:
-            refused = (
+            message = (
                 f"the response with status {status} is not JSON; check that the URL points to Vault, and that no "
                 "proxy blocks the request"
             )
-            raise ErrorResponse(502, [refused], {})  # not our credentials, nor our policy
+            raise ErrorResponse(502, [message], {})  # not our credentials, nor our policy
         raise ErrorResponse(status if status >= 400 else 502, ["the response is not JSON; is this Vault?"], {})
     if status >= 400:
         reasons = [str(reason)[:200] for reason in body.get("errors") or ()]
@@ -238,16 +249,16 @@ def _seconds(text: str | None) -> float | None:
 
 
 def _plain(error: Exception, roots: str = "") -> str:
-    """Return why there was no response, without addresses; `roots` is the remedy for an unknown CA."""
+    """Return why there was no response, without revealing addresses."""
     if (untrusted := distrust(error)) is not None:
-        why = untrusted.verify_message.partition(",")[0]  # the rest has the name of the host
-        return f"has a TLS certificate that is not trusted ({why}){remedy_for(untrusted, roots)}"
-    tls = next((cause for cause in causes(error) if isinstance(cause, ssl.SSLError)), None)
+        reason = untrusted.verify_message.partition(",")[0]  # the rest has the name of the host
+        return f"has a TLS certificate that is not trusted ({reason}){remedy_for(untrusted, roots)}"
+    tls_error = next((cause for cause in causes(error) if isinstance(cause, ssl.SSLError)), None)
     if any(isinstance(cause, FileNotFoundError) for cause in causes(error)):  # the socket of embedded storage
         return "is not running; start the ACME Manager server, which starts it"
     match error:
-        case _ if tls is not None:
-            return f"can't be trusted: TLS failed ({tls})"
+        case _ if tls_error is not None:
+            return f"can't be trusted: TLS failed ({tls_error})"
         case httpx.ConnectError() | httpx.ConnectTimeout() | httpx.ProxyError():
             return f"can't be reached ({str(error) or 'no response in time'})"
         case httpx.TimeoutException():
@@ -258,23 +269,26 @@ def _plain(error: Exception, roots: str = "") -> str:
 
 _log = structlog.get_logger(__name__)
 
-_INDEX, _INCONSISTENT = "X-Vault-Index", "X-Vault-Inconsistent"
+_INDEX = "X-Vault-Index"
+_INCONSISTENT = "X-Vault-Inconsistent"
 _LATE = ("2.5.", "2.6.")
-_ACTIVE_FOR = 1.0  # seconds; then another node may have become active
-_OTHERWISE = 60.0  # seconds until a server is asked again if its standbys do, or its active node can't be reached
+_ACTIVE_FOR = 1.0  # then another node may have become active
+_OTHERWISE = 60.0  # if standbys are consistent, or the active node is unreachable
 
 
 class SeenState:
-    """The newest state of Vault that we have seen, so that no standby answers from an older one.
+    """Tracks the newest Vault state index seen, so that no standby responds from an older state.
 
-    Standbys of OpenBao, and performance standbys of Vault Enterprise, answer reads themselves, from a copy that may be
-    behind. By that copy they also refuse check-and-set, and find nothing to delete. So every request says which state
-    it needs: the newest index among the responses so far. After a write, that includes everybody's earlier writes.
+    Standbys of OpenBao, and performance standbys of Vault Enterprise, serve reads from a copy that may lag. They also
+    use that copy to reject check-and-set, and to find nothing to delete. So every request names the state that it
+    needs: the newest index among the responses so far. After a write, that state includes all earlier writes of all
+    clients.
     """
 
     def __init__(self) -> None:
         self.index = ""  # stays empty if the server has none: then its standbys pass everything on
-        self._forwards, self._doubted = True, False
+        self._forwards = True
+        self._doubted = False
 
     def headers(self, method: str) -> Mapping[str, str]:
         """Return the headers that make a standby pass a request on if it lacks what we have seen."""
@@ -286,23 +300,24 @@ class SeenState:
         """Take the index from a response's headers if it is newer."""
         seen = headers.get(_INDEX, "")
         if self._doubted and seen and not _reads(method):
-            self.index, self._doubted = seen, False
+            self.index = seen
+            self._doubted = False
         self.index = newest(self.index, seen)
 
     def may_ask_again(self, refusal: ErrorResponse) -> bool:
-        """Return whether a request was refused because we asked for forwarding, and ask for it no longer.
+        """Return whether the request was rejected because of the forwarding header, and if so stop sending it.
 
-        Vault Enterprise does that unless `allow_forwarding_via_header` is set. A standby that lags behind then answers
-        412 until it has caught up.
+        Vault Enterprise rejects the header unless `allow_forwarding_via_header` is set. A lagging standby then responds
+        with 412 until it has caught up.
         """
-        refused = self._forwards and any("forwarding via header" in reason for reason in refusal.errors)
-        self._forwards = self._forwards and not refused
-        return refused
+        was_rejected = self._forwards and any("forwarding via header" in reason for reason in refusal.errors)
+        self._forwards = self._forwards and not was_rejected
+        return was_rejected
 
     def doubt(self) -> None:
-        """Let the next write tell the newest state, even if it is an older one: what we have seen may be gone.
+        """Accept the index of the next write even if it is older, because the tracked state may no longer exist.
 
-        That is so once Vault's disks are restored from a backup.
+        That happens when Vault's disks are restored from a backup.
         """
         self._doubted = True
 
@@ -312,39 +327,43 @@ def _reads(method: str) -> bool:
 
 
 def newest(known: str, seen: str) -> str:
-    """Return the newer of two indexes. The one that was seen last is, unless both can be read and say otherwise."""
+    """Return the newer of two indexes. The received index wins, unless both can be parsed and it is not newer."""
     if seen in {"", known}:
         return known
-    old, new = _position(known), _position(seen)
+    old = _position(known)
+    new = _position(seen)
     return known if (old and new and old[0] == new[0] and old[1] >= new[1]) else seen
 
 
 def _position(index: str) -> tuple[str, tuple[int, ...]] | None:
-    """Return the cluster in an index, and how far it has come; None if it has another form than today's servers use.
+    """Return the cluster ID and the position in an index, or None for an unknown format.
 
-    Only its order matters, so numbers are read as hexadecimal, whether they are or not.
+    Only the order of positions matters, so numbers are read as hexadecimal, whether they are or not.
     """
     try:
         text = base64.b64decode(index, validate=True).decode("ascii")
         if text.startswith("v1:"):  # Vault: v1:CLUSTER:LOCAL:REPLICATED:HMAC
             _, cluster, *numbers, _ = text.split(":")
         else:  # OpenBao: {"cluster": "…", "value": "46"}, from PostgreSQL "16/B374D848"
-            found = json.loads(text)
-            cluster, numbers = str(found["cluster"]), str(found["value"]).split("/")
+            fields = json.loads(text)
+            cluster, numbers = str(fields["cluster"]), str(fields["value"]).split("/")
         return cluster, tuple(int(number, 16) for number in numbers)
     except (ValueError, KeyError, TypeError):
         return None
 
 
 class ActiveNode:
-    """Knows the server to which requests go: the one at `url`, or the active node if the standbys answer late.
+    """Selects the server for requests: the one at `url`, or the active node if standbys serve stale reads.
 
-    Those of OpenBao 2.5 and 2.6 do, and know no header against it. `ask` gets a path below /v1 from `url`.
+    Standbys of OpenBao 2.5 and 2.6 do, and support no header to prevent it. `fetch_json` reads a path below /v1 from
+    `url`.
     """
 
     def __init__(self, url: str, ask: Callable[[str], Awaitable[Mapping[str, Any]]]) -> None:
-        self._url, self._ask = url, ask
-        self._address, self._until = url, -math.inf
+        self._url = url
+        self._ask = ask
+        self._address = url
+        self._until = -math.inf
         self._reached: set[str] = set()
 
     async def address(self) -> str:
@@ -356,7 +375,7 @@ class ActiveNode:
         return self._address
 
     def note(self, *, answered: bool) -> None:
-        """Use `url` again if the active node has never answered: it may have another address for us."""
+        """Fall back to `url` if the active node has never responded: its address may be unreachable from here."""
         if answered:
             self._reached.add(self._address)
         elif self._address not in {self._url, *self._reached}:
@@ -368,7 +387,7 @@ class ActiveNode:
             self._address, self._until = self._url, trio.current_time() + _OTHERWISE
 
     async def _find(self) -> str:
-        """Return the active node's URL; empty if the standbys will do."""
+        """Return the active node's URL, or an empty string if standbys can be used."""
         health = await self._ask("sys/health?standbyok=true")
         if not str(health.get("version")).startswith(_LATE) or "performance_standby" in health:  # which only Vault has
             return ""

@@ -46,9 +46,9 @@ from acme_manager.util.concurrency import background, sort_gently, together
 _log = structlog.get_logger(__name__)
 
 _AT_ONCE = 3  # leaves a connection for other requests
-_WRITABLE = 10.0  # seconds after a write until /ready needs another one
-_LISTED = 600.0  # seconds after both prefixes have been listed until /ready does it again
-_SOON = 2.0  # seconds in which that has to succeed
+_WRITABLE = 10.0  # after a write, until /ready needs another one
+_LISTED = 600.0  # until /ready lists both prefixes again
+_SOON = 2.0
 _SKEW = timedelta(minutes=5)  # between our clock and Vault's
 
 
@@ -64,12 +64,12 @@ async def open_vault(
 ) -> AsyncIterator[VaultStorage]:
     """Open Vault and stay logged in until the block ends; then revoke the token.
 
-    The block starts even if Vault is unavailable or refuses the login; operations then report the problem until it is
-    fixed. Without `stay`, it is for whoever needs storage now and then, see `VaultStorage.logged_in`.
+    The block starts even if Vault is unavailable or rejects the login; operations then report the error until it is
+    fixed. Callers that need storage only occasionally turn off `stay_logged_in` and use `VaultStorage.maintain_login`.
 
     `io_timeout` limits connecting, and then each period of silence, in seconds: keep it shorter than callers' scopes.
-    If you open Vault repeatedly, pass the metrics, because they can only be registered once, and what is `known` about
-    credentials, so that refused ones are not tried each time.
+    If you open Vault repeatedly, pass the metrics, because they can only be registered once, and a `credential_cache`,
+    so that rejected credentials are not retried each time.
     """
     transport = VaultTransport(config, io_timeout=io_timeout, connections=connections)
     metrics = counted if isinstance(counted, StorageMetrics) else StorageMetrics(counted)
@@ -96,22 +96,28 @@ class VaultStorage(Storage):
     """
 
     def __init__(self, config: VaultConfig, transport: VaultTransport, login: Login, metrics: StorageMetrics) -> None:
-        self._config, self._transport, self._login, self._metrics = config, transport, login, metrics
+        self._config = config
+        self._transport = transport
+        self._login = login
+        self._metrics = metrics
         self.shown = transport.shown
-        self.try_login_again, self.life_of_secret_id = login.try_again, login.life_of_secret_id
-        self._engine, self._kv = clean_prefix(config.secret_engine), KvV2(transport.adapter)
+        self.try_login_again = login.try_again
+        self.life_of_secret_id = login.life_of_secret_id
+        self._engine = clean_prefix(config.secret_engine)
+        self._kv = KvV2(transport.adapter)
         self._client = VaultClient(config, transport, login, metrics, self._engine)
-        self.deletions, self.look_at_rights = DeletionNotices(metrics.expiring), self._client.look_at_rights
+        self.deletions = DeletionNotices(metrics.expiring)
+        self.look_at_rights = self._client.look_at_rights
         from_zero(metrics.by_type, ("certificate", "token", "unknown"), metrics.secrets, ("success", "failed"))
         self._untouchable = ""  # the token that may not destroy versions
         self._listed = -math.inf  # when /ready has last listed both prefixes
-        self._looked = -math.inf  # when /ready has last asked
-        self._wrong: str | None = None  # what it has learnt
+        self._looked = -math.inf  # when /ready last probed Vault
+        self._wrong: str | None = None  # the result of that probe
         self._denial: StorageDenied | None = None
-        self._written = -math.inf  # when the last write began that has succeeded: until then, we have seen everything
+        self._written = -math.inf  # start of the last successful write; all earlier changes are visible
 
     def logged_in(self) -> AbstractAsyncContextManager[object]:
-        """Log in unless we are, and renew the token while the block runs. It remains valid after that."""
+        """Log in if necessary, and renew the token while the block runs. The token remains valid afterwards."""
         return background(self._login.keep_logged_in)
 
     def pki(self, path: str) -> PkiEngine:
@@ -120,38 +126,38 @@ class VaultStorage(Storage):
 
     @asynccontextmanager
     async def prepared(self, _old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
-        """Log in as `new` says; yield the step that switches to that login and to the new pauses.
+        """Log in with the `new` configuration; yield a function that switches to that login and the new backoff.
 
         The location of the secrets does not change. Raises ConfigInvalid if the login fails.
         """
-        async with self._login.prepared(new.vault) as log_in:
+        async with self._login.prepared(new.vault) as switch_login:
 
-            def step() -> None:
+            def apply_config() -> None:
                 self._config = self._client.config = new.vault
-                log_in()
+                switch_login()
 
-            yield step
+            yield apply_config
 
     @override
     async def get(self, key: str, version: int | None = None) -> Versioned:
-        """A version that never existed, or was pruned, reads as version 0 without a value."""
-        need = self._need("read", "data", key)
+        """Read a secret. A version that never existed, or was pruned, reads as version 0 without a value."""
+        permission = self._need("read", "data", key)
         with self._counted("get", key):
             try:
-                answer = await self._client.ask(
-                    need,
+                response = await self._client.ask(
+                    permission,
                     lambda: self._kv.read_secret_version(key, version, self._engine, raise_on_deleted_version=True),
                     abandon=True,
                     urgent=is_fence(key),
                 )
-            except ErrorResponse as refusal:
-                if not refusal.nothing_there:
-                    raise in_our_words(refusal, need) from refusal
+            except ErrorResponse as error:
+                if not error.nothing_there:
+                    raise in_our_words(error, permission) from error
                 # The secret does not exist, or the response says which version was deleted or destroyed.
-                metadata = (refusal.body.get("data") or {}).get("metadata") or {}
+                metadata = (error.body.get("data") or {}).get("metadata") or {}
                 return Versioned(None, int(metadata.get("version", 0)))
-            value = unpack(_field(answer, need, "data"))
-            return Versioned(value, int(_field(answer, need, "metadata")["version"]))
+            value = unpack(_field(response, permission, "data"))
+            return Versioned(value, int(_field(response, permission, "metadata")["version"]))
 
     @override
     async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
@@ -161,46 +167,46 @@ class VaultStorage(Storage):
 
     @override
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int, may_pack: bool = False) -> int:
-        need = self._need("create, update", "data", key)
+        permission = self._need("create, update", "data", key)
         document = dict(value)
         if may_pack and has_many(value):
             document = await trio.to_thread.run_sync(pack, value)
         with self._counted("put", key):
-            doubtful = False
+            may_have_succeeded = False
             for may_repeat in (True, False):
-                began = trio.current_time()
+                started_at = trio.current_time()
                 try:
-                    answer = await self._client.ask(
-                        need,
+                    response = await self._client.ask(
+                        permission,
                         lambda: self._kv.create_or_update_secret(key, document, expected, self._engine),
                         urgent=is_fence(key),
                     )
-                    written = int(_field(answer, need, "version"))
-                    self._written = began
-                    self.deletions.note(need.path, answer["data"].get("deletion_time"))
-                    return written
-                except ErrorResponse as refusal:
-                    if refusal.limit:
+                    new_version = int(_field(response, permission, "version"))
+                    self._written = started_at
+                    self.deletions.note(permission.path, response["data"].get("deletion_time"))
+                    return new_version
+                except ErrorResponse as error:
+                    if error.limit:
                         self._metrics.too_large.inc()
-                        raise too_large(refusal, need) from refusal
-                    if not refusal.stale:
-                        raise in_our_words(refusal, need) from refusal
-                    doubtful = refusal.doubtful
+                        raise too_large(error, permission) from error
+                    if not error.stale:
+                        raise in_our_words(error, permission) from error
+                    may_have_succeeded = error.doubtful
                 if not (may_repeat and await self._judged_too_early(key, expected)):
                     break
-            if doubtful and await self._is_ours(key, value, expected + 1):
+            if may_have_succeeded and await self._is_ours(key, value, expected + 1):
                 return expected + 1
             raise StaleVersion(key, expected)
 
     @override
     async def delete(self, key: str) -> None:
-        need = self._need("delete", "data", key)
-        await self._remove(key, need, lambda: self._kv.delete_latest_version_of_secret(key, self._engine))
+        permission = self._need("delete", "data", key)
+        await self._remove(key, permission, lambda: self._kv.delete_latest_version_of_secret(key, self._engine))
 
     @override
     async def undelete(self, key: str, version: int) -> None:
-        need = self._need("update", "undelete", key)
-        await self._ask(need, lambda: self._kv.undelete_secret_versions(key, [version], self._engine))
+        permission = self._need("update", "undelete", key)
+        await self._ask(permission, lambda: self._kv.undelete_secret_versions(key, [version], self._engine))
 
     @override
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
@@ -208,38 +214,41 @@ class VaultStorage(Storage):
 
     @override
     async def versions(self, key: str) -> Sequence[VersionInfo]:
-        need = self._need("read", "metadata", key)
-        answer = await self._ask(need, lambda: self._kv.read_secret_metadata(key, self._engine), abandon=True)
-        if answer is None:
+        permission = self._need("read", "metadata", key)
+        response = await self._ask(permission, lambda: self._kv.read_secret_metadata(key, self._engine), abandon=True)
+        if response is None:
             return ()
-        history = _field(answer, need, "versions")
-        return sorted((_version(number, facts) for number, facts in history.items()), key=lambda one: one.version)
+        history = _field(response, permission, "versions")
+        return sorted(
+            (_version(number, metadata) for number, metadata in history.items()), key=lambda info: info.version
+        )
 
     @override
     async def destroy(self, key: str, versions: Sequence[int]) -> None:
-        need = self._need("update", "destroy", key)
+        permission = self._need("update", "destroy", key)
         numbers = sorted(versions)
         if numbers:
-            await self._remove(key, need, lambda: self._kv.destroy_secret_versions(key, numbers, self._engine))
+            await self._remove(key, permission, lambda: self._kv.destroy_secret_versions(key, numbers, self._engine))
 
     @override
     async def purge(self, key: str) -> None:
-        need = self._need("delete", "metadata", key)
-        await self._remove(key, need, lambda: self._kv.delete_metadata_and_all_versions(key, self._engine))
+        permission = self._need("delete", "metadata", key)
+        await self._remove(key, permission, lambda: self._kv.delete_metadata_and_all_versions(key, self._engine))
 
     def clock(self, within: float) -> datetime | None:
-        """Return what Vault's clock shows now, if it has answered within so many seconds."""
-        text, at = self._transport.dated
-        passed, then = trio.current_time() - at, parse_http_date(text)
-        return then + timedelta(seconds=passed) if then is not None and passed <= within else None
+        """Return the current time on Vault's clock, or None if Vault has not responded within `max_age_seconds`."""
+        date_header, received_at = self._transport.dated
+        elapsed = trio.current_time() - received_at
+        server_time = parse_http_date(date_header)
+        return server_time + timedelta(seconds=elapsed) if server_time is not None and elapsed <= within else None
 
     async def health(self) -> str | None:
-        """Return None if storage can be used, otherwise what is wrong, worded for `/ready`.
+        """Return None if storage is usable, otherwise an error message for `/ready`.
 
         Lists both prefixes once, without retries: that requires a live, unsealed Vault, a login, and a capability that
-        policies often lack. Vault goes through all secrets for that: if it has done so lately, an empty folder below
-        them has to do. Then it writes, unless that has worked a moment ago: a standby answers reads even if the active
-        node doesn't. While a quota is short, it looks every ten seconds at most: others have work to do.
+        policies often lack. Vault scans all secrets for a listing, so after a recent full listing an empty subfolder is
+        listed instead. Then a write is tested, unless one has just succeeded: a standby serves reads even if the active
+        node is down. While rate limited, Vault is probed at most every ten seconds, to leave the quota to other work.
         """
         now = trio.current_time()
         if not self._client.quota.is_short or now >= self._looked + _WRITABLE:
@@ -252,41 +261,42 @@ class VaultStorage(Storage):
         return self._denial
 
     async def _look(self) -> str | None:
-        began = trio.current_time()
-        folder = NOTHING.at if began < self._listed + _LISTED else clean_prefix
+        started_at = trio.current_time()
+        to_folder = NOTHING.at if started_at < self._listed + _LISTED else clean_prefix
         try:
             for prefix in (self._config.certificate_prefix, self._config.token_prefix):
-                await self._names_in(folder(prefix), once=True)
-            if folder is clean_prefix:
-                self._listed = began
+                await self._names_in(to_folder(prefix), once=True)
+            if to_folder is clean_prefix:
+                self._listed = started_at
         except (StorageUnavailable, StorageDenied) as error:
             self._denial = error if isinstance(error, StorageDenied) else None
             return None if is_limited(error) else str(error)
         self._denial = None
         if trio.current_time() < self._written + _WRITABLE:
             return None
-        why: str | None = f"no response within {_SOON:g} s"
+        reason: str | None = f"no response within {_SOON:g} s"
         with trio.move_on_after(_SOON):
             try:
                 await self._touch(once=True)
-                why = None
+                reason = None
             except StorageUnavailable as error:
-                why = None if is_limited(error) else str(error)
-        return why and f"{whose(self._config.url)} answers reads, but not writes: {why}"
+                reason = None if is_limited(error) else str(error)
+        return reason and f"{whose(self._config.url)} answers reads, but not writes: {reason}"
 
     async def _touch(self, *, once: bool = False, urgent: bool = False) -> None:
-        """Write the metadata of the fence record as they are: destroy a version that never exists.
+        """Rewrite the fence record's metadata unchanged, by destroying a version that never exists.
 
-        Only the active node can do that, and its response has the index of the newest state. It must be a record that
-        every standby has, since one that knows nothing of it would answer that there is nothing to destroy.
+        Only the active node can do that, and its response has the newest state index. The record must exist on every
+        standby, because a standby without the record would respond that there is nothing to destroy.
         """
         if self._may_not_touch():
             return
         key = FENCE.at(self._config.certificate_prefix)
-        need, began = self._need("update", "destroy", key), trio.current_time()
+        permission = self._need("update", "destroy", key)
+        started_at = trio.current_time()
         try:
-            touch = partial(self._kv.destroy_secret_versions, key, [0], self._engine)
-            await self._client.ask(need, touch, abandon=True, once=once, urgent=urgent)
+            build_request = partial(self._kv.destroy_secret_versions, key, [0], self._engine)
+            await self._client.ask(permission, build_request, abandon=True, once=once, urgent=urgent)
         except StorageDenied as error:
             self._untouchable = self._transport.adapter.token or ""  # each refusal would cost a login
             if not self._untouchable:
@@ -296,10 +306,10 @@ class VaultStorage(Storage):
                 "permission shown in the reason field to the policy",
                 reason=error,
             )
-        except ErrorResponse as refusal:
-            raise in_our_words(refusal, need) from refusal
+        except ErrorResponse as response_error:
+            raise in_our_words(response_error, permission) from response_error
         else:
-            self._written = began
+            self._written = started_at
 
     def _may_not_touch(self) -> bool:
         return self._untouchable != "" and self._untouchable == self._transport.adapter.token
@@ -309,9 +319,11 @@ class VaultStorage(Storage):
         return Need(capability, f"{self._engine}/{branch}/{key}")
 
     async def _names_in(self, folder: str, *, once: bool = False) -> Sequence[str]:
-        need = self._need("list", "metadata", folder)
-        answer = await self._ask(need, lambda: self._kv.list_secrets(folder, self._engine), abandon=True, once=once)
-        names: Sequence[str] = () if answer is None else _field(answer, need, "keys")
+        permission = self._need("list", "metadata", folder)
+        response = await self._ask(
+            permission, lambda: self._kv.list_secrets(folder, self._engine), abandon=True, once=once
+        )
+        names: Sequence[str] = () if response is None else _field(response, permission, "keys")
         return names
 
     def _counted(self, operation: str, key: str) -> AbstractContextManager[None]:
@@ -326,13 +338,13 @@ class VaultStorage(Storage):
             await self._ask(need, request)
 
     async def _ask(self, need: Need, request: Draft, *, abandon: bool = False, once: bool = False) -> Answer | None:
-        """Send a request as VaultClient does, and return None if there is nothing at that place."""
+        """Send a request through VaultClient, and return None if the path does not exist."""
         try:
             return await self._client.ask(need, request, abandon=abandon, once=once)
-        except ErrorResponse as refusal:
-            if refusal.nothing_there:
+        except ErrorResponse as error:
+            if error.nothing_there:
                 return None
-            raise in_our_words(refusal, need) from refusal
+            raise in_our_words(error, need) from error
 
     async def _judged_too_early(self, key: str, expected: int) -> bool:
         """Return whether a standby has refused a write because its copy did not have the expected version yet."""
@@ -341,9 +353,9 @@ class VaultStorage(Storage):
         return (await self.get_current(key)).version == expected
 
     async def _is_ours(self, key: str, value: Mapping[str, Any], version: int) -> bool:
-        """Return whether a version has what we wanted to write: then an attempt that seemed to fail did succeed."""
-        found = await self.get(key, version)
-        return found.value is not None and found.value == json.loads(json.dumps(dict(value)))
+        """Return whether a version has this value, which means that a seemingly failed write succeeded."""
+        stored = await self.get(key, version)
+        return stored.value is not None and stored.value == json.loads(json.dumps(dict(value)))
 
 
 def _field(answer: Answer, need: Need, name: str) -> Any:
@@ -358,46 +370,47 @@ def _field(answer: Answer, need: Need, name: str) -> Any:
 
 
 def _version(number: str, facts: Mapping[str, Any]) -> VersionInfo:
-    """Read what Vault knows of a version. With `delete_version_after`, the time of its deletion may be yet to come."""
-    end = facts["deletion_time"]
+    """Parse the metadata of a version. With `delete_version_after`, the deletion time may be in the future."""
+    deletion_time = facts["deletion_time"]
     return VersionInfo(
         int(number),
         datetime.fromisoformat(facts["created_time"]),
-        deleted=bool(end) and datetime.fromisoformat(end) < SystemClock().now() + _SKEW,
+        deleted=bool(deletion_time) and datetime.fromisoformat(deletion_time) < SystemClock().now() + _SKEW,
         destroyed=bool(facts["destroyed"]),
     )
 
 
 async def walk(names_in: Callable[[str], Awaitable[Sequence[str]]], folder: str, skip: str = "") -> list[str]:
-    """Return every key below a folder, sorted, except those below the folder `skip`.
+    """Return every key below a folder, sorted, except the keys below the folder `skip`.
 
-    `names_in` returns the names in one folder; those of subfolders end with a slash. A name can be both key and folder.
+    `list_folder` returns the names in one folder; subfolders end with a slash. A name can be both key and folder.
     """
-    found: list[str] = []
+    keys: list[str] = []
     folders = [folder]
 
-    async def read(one: str) -> None:
-        for name in await names_in(one):
+    async def collect_folder_entries(parent: str) -> None:
+        for name in await names_in(parent):
             if name.endswith("/"):
-                below = one + "/" + name.removesuffix("/")
-                if below != skip:
-                    folders.append(below)
+                subfolder = parent + "/" + name.removesuffix("/")
+                if subfolder != skip:
+                    folders.append(subfolder)
             else:
-                found.append(one + "/" + name)
+                keys.append(parent + "/" + name)
 
     while folders:
-        batch, folders = folders, []
-        await together(read, batch, at_once=_AT_ONCE)
-    await sort_gently(found)
-    return found
+        batch = folders
+        folders = []
+        await together(collect_folder_entries, batch, at_once=_AT_ONCE)
+    await sort_gently(keys)
+    return keys
 
 
-_LATELY = 600.0  # seconds; a leader writes all the time
+_LATELY = 600.0  # the leader writes much more often
 
 
 @attrs.define(eq=False)
 class DeletionNotices:
-    """Notices that Vault will delete records by itself, because somebody has set `delete_version_after`."""
+    """Detects that Vault will delete records automatically, because `delete_version_after` is set."""
 
     _counter: Counter
     _told: str = ""
@@ -419,7 +432,7 @@ class DeletionNotices:
         self._counter.inc()
 
     async def look(self) -> Mapping[str, str | None]:
-        """Return the part `deletions` of `/ready`, which is there only if somebody has to do something."""
+        """Return the `deletions` entry of `/ready`, only if action is needed."""
         if trio.current_time() > self._at + _LATELY:
             return {}
         return {"deletions": f"Vault will delete records that are in use, such as {self._told}"}
@@ -435,8 +448,10 @@ class DeletionNotices:
 # | entries of a list or an object; depth | | 10,000; 300 |
 # | length of a text | | 1 MiB |
 # | size of a value | 1 MiB (Raft) | 1 MiB (Raft), 512 KiB (Consul) |
-_MANY, _FEW = 200, 10  # strings: records up to the first stay as they are, and so do lists up to the second
-_LONG = 32 * 1024  # characters of a text to compress
+# Records with up to this many strings are not packed.
+_MANY = 200
+_FEW = 10
+_LONG = 32 * 1024
 _MARK = "packed"  # the field that says which others are packed, and how
 
 
@@ -446,24 +461,25 @@ def has_many(record: Mapping[str, Any]) -> bool:
 
 
 def pack(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the stored form of a record that has many. It can take 50 ms: run it in a thread."""
-    packed, forms = dict(record), dict[str, str]()
+    """Return the packed form of a record with many strings. This can take 50 ms: run it in a thread."""
+    packed = dict(record)
+    encodings = dict[str, str]()
     for name, value in record.items():
         if not isinstance(value, str) and strings_in(value) > _FEW:
-            packed[name], forms[name] = _to_text(value)
-    return packed | {_MARK: forms}
+            packed[name], encodings[name] = _to_text(value)
+    return packed | {_MARK: encodings}
 
 
 def unpack(stored: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the record that was stored. A field that somebody has spoilt stays text, which its reader refuses."""
-    forms = stored.get(_MARK)
-    if not isinstance(forms, dict):
+    """Return the original record. A corrupted field stays text, which the record's decoder then rejects."""
+    encodings = stored.get(_MARK)
+    if not isinstance(encodings, dict):
         return stored
     record = {name: value for name, value in stored.items() if name != _MARK}
-    for name, form in forms.items():
+    for name, encoding in encodings.items():
         try:
             text = record[name]
-            record[name] = json.loads(zlib.decompress(base64.b64decode(text)) if form == "zlib" else text)
+            record[name] = json.loads(zlib.decompress(base64.b64decode(text)) if encoding == "zlib" else text)
         except (KeyError, ValueError, TypeError, zlib.error):
             continue
     return record
@@ -479,10 +495,10 @@ def strings_in(value: object) -> int:
 
 
 def _to_text(value: object) -> tuple[str, str]:
-    """Return a value as text, and the form of that text."""
+    """Return a value as text, and the name of its encoding."""
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
     if len(text) > _LONG:
-        short = base64.b64encode(zlib.compress(text.encode(errors="replace"), level=1)).decode()
-        if len(short) < len(text):
-            return short, "zlib"
+        compressed = base64.b64encode(zlib.compress(text.encode(errors="replace"), level=1)).decode()
+        if len(compressed) < len(text):
+            return compressed, "zlib"
     return text, "json"

@@ -64,7 +64,9 @@ async def read_status(node: StorageNode, keeper: Keeper) -> StorageStatus:
         state = await read_state(keeper)
     except (NoResponse, ErrorResponse):
         assert node.place is not None
-        peers, place, own = await node.peers().look(), node.place, node.folder.completed
+        peers = await node.peers().look()
+        place = node.place
+        own = node.folder.completed
         if own is None:
             why = why_wait(place.host, place.members, peers, node.folder.without)
             return StorageStatus(healthy=False, summary=why or "the storage is being created")
@@ -88,7 +90,8 @@ async def create(node: StorageNode) -> Sequence[str]:
             "embedded storage is already initialized on this node. To see its state, run "
             "`acme-manager-server storage status`"
         )
-    place, peers = node.place, await node.peers().look()
+    place = node.place
+    peers = await node.peers().look()
     missing = [member for member, peer in peers.items() if peer.holds is Holds.UNKNOWN]
     if reason := why_wait(place.host, place.members, peers, missing):
         raise Conflict(reason)

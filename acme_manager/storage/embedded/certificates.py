@@ -30,7 +30,8 @@ from acme_manager.domain.keys import SIGNS_CERTIFICATES, common_name, for_tls
 from acme_manager.storage.embedded.admin_client import Keeper
 
 SERVER_NAME = "storage.acme-manager.internal"  # in every node's certificate, so that addresses may change
-BEGIN, END = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
+END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,12 +50,17 @@ class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 def issue(authority: bytes, host: str, facts: NodeFacts | None = None, *, previous: bytes = b"") -> NodeCertificate:
     """Issue a certificate for a node. `authority` is the CA's private key, `previous` that of the CA before it."""
-    signer, own = Ed25519PrivateKey.from_private_bytes(authority), Ed25519PrivateKey.generate()
-    issuer, trusted, chain = _name_of(signer), _certify(signer, signer), b""
+    signer = Ed25519PrivateKey.from_private_bytes(authority)
+    own = Ed25519PrivateKey.generate()
+    issuer = _name_of(signer)
+    trusted = _certify(signer, signer)
+    chain = b""
     if previous:
         replaced = Ed25519PrivateKey.from_private_bytes(previous)
-        trusted, chain = trusted + _certify(replaced, replaced), _certify(signer, replaced)
-    subject, names = common_name(host[:64]), [x509.DNSName(SERVER_NAME), _name(host), _told(facts or NodeFacts())]
+        trusted = trusted + _certify(replaced, replaced)
+        chain = _certify(signer, replaced)
+    subject = common_name(host[:64])
+    names = [x509.DNSName(SERVER_NAME), _name(host), _told(facts or NodeFacts())]
     builder = x509.CertificateBuilder(issuer, subject, own.public_key(), x509.random_serial_number(), BEGIN, END)
     leaf = for_tls(builder, names, signer.public_key()).sign(signer, None)
     return NodeCertificate(
@@ -115,7 +121,8 @@ def _certify(authority: Ed25519PrivateKey, signer: Ed25519PrivateKey) -> bytes:
 # on with that: it renews certificates a day after the date that they have here. It is the same in every cluster with
 # this secret, octet for octet: so nodes find each other again after a snapshot of another one was restored.
 _KEYRING = "sys/raw/core/raft/tls"
-_MARGIN, _LIFE = timedelta(seconds=20), timedelta(days=10_000)
+_MARGIN = timedelta(seconds=20)
+_LIFE = timedelta(days=10_000)
 _MADE = datetime(2200, 1, 1, tzinfo=UTC)
 
 

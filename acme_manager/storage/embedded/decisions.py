@@ -87,7 +87,8 @@ def _obstacle(own: str, members: Collection[str], others: Mapping[str, Peer]) ->
 def _hindrance(own: str, peers: Mapping[str, Peer]) -> str:
     """Return what keeps a member that runs from being asked, or from joining, and what to do; empty if nothing does."""
     if hidden := {member: peer.port for member, peer in peers.items() if peer.holds is Holds.HIDDEN}:
-        port, run = min(hidden.values()), "runs" if len(hidden) == 1 else "run"
+        port = min(hidden.values())
+        run = "runs" if len(hidden) == 1 else "run"
         return (
             f"{listed(hidden)} {run}, but the storage there does not answer {own} at port {port}: open TCP ports "
             f"{port} and {port + 1} between all nodes, and check /ready there"
@@ -110,7 +111,8 @@ def _clocks(own: str, peers: Mapping[str, Peer]) -> str:
 
 def _duration(ahead: float) -> str:
     minutes = max(1, round(abs(ahead) / 60))
-    hours, days = round(minutes / 60), round(minutes / 1440)
+    hours = round(minutes / 60)
+    days = round(minutes / 1440)
     length = f"{days} days" if days > 1 else f"{hours} hours" if hours > 1 else f"{minutes} min"
     return f"{length} {'ahead of' if ahead > 0 else 'behind'}"
 
@@ -144,7 +146,8 @@ def adjust_votes(servers: Iterable[RaftServer]) -> Sequence[tuple[str, str]]:
     Nobody loses its vote while a server that could make the number odd is still catching up.
     """
     known = sorted(servers, key=lambda server: server.id)
-    voters, others = [one for one in known if one.votes], [one for one in known if not one.votes]
+    voters = [one for one in known if one.votes]
+    others = [one for one in known if not one.votes]
     ready = [one.id for one in others if one.healthy]
     wanted = 1 if len(voters) % 2 == 0 else 2
     if len(ready) >= wanted:

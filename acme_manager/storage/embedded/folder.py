@@ -26,7 +26,8 @@ _LOCK = "lock"
 _NOT_OURS = ("data.old", "lost+found")  # how their names begin
 _WITH_KEYS = ("seal.key", "previous-seal.key", "tls.key", "tls.pem", "ca.pem", "openbao.json")  # of earlier releases
 _RESERVE = 48 << 20  # bytes; both of OpenBao's files grow by 16 MB at a time
-_FULL, _ENOUGH = 1 << 20, 3 * _RESERVE
+_FULL = 1 << 20
+_ENOUGH = 3 * _RESERVE
 _FEW = 10**9
 _LOCK_WAIT = 8.0  # seconds; longer than OpenBao takes to end after its server was killed (parent_watchdog.py)
 _SHORTAGES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
@@ -111,7 +112,8 @@ class StorageFolder(msgspec.Struct, frozen=True):
 
         Raft writes before OpenBao answers anything, so without space there would be no reads either.
         """
-        reserve, free = self.path / "reserve", shutil.disk_usage(self.path).free
+        reserve = self.path / "reserve"
+        free = shutil.disk_usage(self.path).free
         if full or free < _FULL:
             reserve.unlink(missing_ok=True)
         elif free > _ENOUGH and not reserve.exists():
@@ -202,7 +204,8 @@ def _take_back(path: Path) -> None:
 
 
 def _of_others(file: Path, path: Path) -> EmbeddedStorageUnusable:
-    owner, us = user_name(file.lstat().st_uid), user_name(os.geteuid())
+    owner = user_name(file.lstat().st_uid)
+    us = user_name(os.geteuid())
     return EmbeddedStorageUnusable(
         f"{file} belongs to {owner}, but the server runs as {us}. Run as root: chown -R {us} {path}"
     )

@@ -60,11 +60,17 @@ class _Care:
     def __init__(
         self, node: StorageNode, place: Place, bao: RunningBao, completed: DataMarker, metrics: EmbeddedMetrics
     ) -> None:
-        self.node, self._place, self.bao, self.completed, self.metrics = node, place, bao, completed, metrics
+        self.node = node
+        self._place = place
+        self.bao = bao
+        self.completed = completed
+        self.metrics = metrics
         self._hosts: Collection[str] = place.members  # of all members: there may be more than this node lists
         self._leaderless = ""  # since when; empty while there is a leader
-        self._trouble, self._trouble_since = "", 0.0
-        self._strangers, self._ask_strangers_at = "", 0.0
+        self._trouble = ""
+        self._trouble_since = 0.0
+        self._strangers = ""
+        self._ask_strangers_at = 0.0
         self._old_secret = node.keys.previous  # while it is to be retired
         self._look_at_keys_at = self._make_way_at = 0.0
 
@@ -93,10 +99,12 @@ class _Care:
                 return found
 
     async def _go_by(self, state: RaftState) -> RaftStanding:
-        servers, found = state.servers.values(), await self._find_standing(self.bao.keeper, state)
+        servers = state.servers.values()
+        found = await self._find_standing(self.bao.keeper, state)
         if found is not RaftStanding.MEMBER:
             return found
-        self._hosts, self._leaderless = {*self._place.members, *(server.host for server in servers)}, ""
+        self._hosts = {*self._place.members, *(server.host for server in servers)}
+        self._leaderless = ""
         self._tolerate(state.failure_tolerance)
         self._say(risk(servers, state.failure_tolerance) or await self._find_strangers(servers))
         for server in servers:
@@ -147,7 +155,8 @@ class _Care:
 
     async def _retire_secret(self, old: StorageKeys, hosts: Collection[str]) -> None:
         """End the change of the secret once every node has the new one."""
-        others, wanted = set(hosts) - {self._place.host}, authority_name(self.node.keys.authority)
+        others = set(hosts) - {self._place.host}
+        wanted = authority_name(self.node.keys.authority)
         known = await self.node.peers().look(others) if others else {}
         if lacking := [host for host, peer in known.items() if peer.authority != wanted]:
             _log.info(
@@ -180,7 +189,8 @@ class _Care:
 
     async def _find_strangers(self, servers: Collection[RaftServer]) -> str:
         """Return what to say about members that have storage, but not this one."""
-        place, known = self._place, {server.address for server in servers}
+        place = self._place
+        known = {server.address for server in servers}
         if all(join_host_port(member, place.port + 1) in known for member in place.others):
             self._strangers = ""
         elif trio.current_time() > self._ask_strangers_at:

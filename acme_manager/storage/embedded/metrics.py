@@ -15,7 +15,8 @@ class EmbeddedMetrics:
     """Metrics of this node's OpenBao, by the path of its folder."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        gauge, counter = partial(Gauge, registry=registry), partial(Counter, registry=registry)
+        gauge = partial(Gauge, registry=registry)
+        counter = partial(Counter, registry=registry)
         self.up = gauge(f"{_PREFIX}_up", "1 if this node's embedded storage (OpenBao) responds, otherwise 0", ["path"])
         self.restarts = counter(
             f"{_PREFIX}_restarts", "Restarts of embedded storage (OpenBao) after it exited or hung", ["path"]
@@ -26,10 +27,8 @@ class EmbeddedMetrics:
         )
         told = "Times that this node handed storage leadership to another node, by reason: clock or disk"
         self.handovers = counter(f"{_PREFIX}_handovers", told, ["path", "reason"])
-        name, told = (
-            "last_snapshot_timestamp_seconds",
-            ("Unix time of the latest scheduled snapshot of embedded storage"),
-        )
+        name = "last_snapshot_timestamp_seconds"
+        told = "Unix time of the latest scheduled snapshot of embedded storage"
         self.snapshot = gauge(f"{_PREFIX}_{name}", told, ["path"])
 
     def begin(self, path: str) -> None:

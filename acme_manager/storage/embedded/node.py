@@ -40,7 +40,8 @@ from acme_manager.util.files import MemoryFiles
 
 ENGINE = "secret"
 APPROLE = "approle"
-MANAGER, KEEPER = "manager", "keeper"
+MANAGER = "manager"
+KEEPER = "keeper"
 _LONGEST = "1h"  # of a request: somebody may restore a large snapshot over a slow connection
 MAX_ENTRY_BYTES = 16 * 1024 * 1024  # a CRL is one entry of Raft, with 39 bytes for each revoked certificate
 POLICY_REVISION = 6  # raise it with every change to a policy: `extend_policies` brings it to storage that exists
@@ -161,7 +162,8 @@ def configure(
 def _clustered(
     place: Place, files: MemoryFiles, certificate: NodeCertificate, node_id: str, private: bool
 ) -> dict[str, Any]:
-    authority, own = files.add(certificate.authority), files.add(certificate.certificate)
+    authority = files.add(certificate.authority)
+    own = files.add(certificate.certificate)
     raft = {
         "path": DATA,
         "node_id": node_id,
@@ -275,7 +277,9 @@ async def retire(old: StorageKeys, keeper: Keeper, previous: Keeper) -> None:
 
 
 CAREFUL = 6.0  # seconds for answers on which the data depends; only a host that is switched off costs them
-_POLL, _LONGEST_POLL = 0.05, 0.5  # seconds; each try costs a line in OpenBao's log
+# seconds; each try costs a line in OpenBao's log
+_POLL = 0.05
+_LONGEST_POLL = 0.5
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -306,7 +310,8 @@ class StorageNode:
         """Return the node that the configuration describes, still without a place. Raises ConfigInvalid."""
         if config.secret is None:
             raise ConfigInvalid("config", [Complaint("storage.embedded.secret_file", NO_SECRET)])
-        keys, plan = StorageKeys.of(config.secret, config.previous_secret), None
+        keys = StorageKeys.of(config.secret, config.previous_secret)
+        plan = None
         if config.snapshot_path:
             plan = SnapshotPlan(
                 folder=config.snapshot_path, interval=config.snapshot_interval, keep=config.snapshot_keep
@@ -336,7 +341,8 @@ class StorageNode:
 
     def _certificate(self, place: Place) -> NodeCertificate:
         """Issue a new certificate for this node."""
-        completed, previous = self.folder.completed, self.keys.previous
+        completed = self.folder.completed
+        previous = self.keys.previous
         facts = NodeFacts(members=place.members, forced=completed.forced if completed else 0)
         return issue(self.keys.authority, place.host, facts, previous=previous.authority if previous else b"")
 
@@ -417,7 +423,8 @@ class Peers:
     """Asks them with this certificate."""
 
     def __init__(self, place: Place, role: AppRole, certificate: NodeCertificate) -> None:
-        self._place, self._role = place, role
+        self._place = place
+        self._role = role
         self.tls = ssl.create_default_context(cadata=certificate.authority.decode())
         self.tls.check_hostname = False  # the CA is ours alone
         with MemoryFiles() as files:

@@ -63,7 +63,9 @@ class StorageProgram:
     """A started OpenBao. `lifeline` leads to its tether."""
 
     def __init__(self, process: trio.Process, lifeline: int) -> None:
-        self._process, self._lifeline, self.pid = process, lifeline, process.pid
+        self._process = process
+        self._lifeline = lifeline
+        self.pid = process.pid
 
     def vouch(self, *, leads: bool) -> None:
         """Say that all is well. If it `leads`, it ends unless that is said again within 20 s."""

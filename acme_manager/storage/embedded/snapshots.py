@@ -31,7 +31,9 @@ _log = structlog.get_logger(__name__)
 _SNAPSHOT = "sys/storage/raft/snapshot"
 _PATIENCE = 60.0  # seconds without progress
 _CHUNK = 1024 * 1024
-_LOOK_AT_PLAN, _LONGEST = 60.0, 3600.0  # seconds
+# seconds
+_LOOK_AT_PLAN = 60.0
+_LONGEST = 3600.0
 
 
 async def save_snapshot(node: StorageNode, file: Path, rights: Rights = nullcontext) -> None:
@@ -66,10 +68,13 @@ async def restore_snapshot(node: StorageNode, file: Path, opening: Callable[[Pat
 
 async def keep_snapshots(node: StorageNode, bao: RunningBao, metrics: EmbeddedMetrics) -> None:
     """Take regular snapshots for as long as this node is the active one, if the configuration wants any."""
-    plan, part, began = node.snapshots, "storage snapshots", SystemClock().now().timestamp()
+    plan = node.snapshots
+    part = "storage snapshots"
+    began = SystemClock().now().timestamp()
     while plan is not None:
         at = SystemClock().now()
-        now, within = at.timestamp(), partial(in_folder, plan.folder)
+        now = at.timestamp()
+        within = partial(in_folder, plan.folder)
         try:
             latest = await within(plan.latest, now)
             metrics.snapshot.labels(str(node.folder.path)).set(latest)
@@ -133,7 +138,8 @@ async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
     if not url:
         raise EmbeddedStorageFailed("the storage cluster has no active node; see `acme-manager-server storage status`")
     began = trio.current_time()
-    headers, tls = {"X-Vault-Token": keeper.token}, node.peers().tls
+    headers = {"X-Vault-Token": keeper.token}
+    tls = node.peers().tls
     try:
         async with httpx.AsyncClient(
             base_url=f"{url}/v1/", headers=headers, verify=tls, trust_env=False, timeout=_PATIENCE

@@ -34,7 +34,9 @@ _PATIENCE = 15.0  # seconds that a starting server waits for its storage; then i
 _PAUSES = Pauses(0.1, 30.0)  # before a restart
 _STEADY = 60.0  # seconds after which a failure is not a consequence of the last one
 _LOOK = 2.0
-_COMMAND, _MOMENT = 60.0, 0.1  # seconds for which a command waits for storage that it runs, and between two looks
+# seconds for which a command waits for storage that it runs, and between two looks
+_COMMAND = 60.0
+_MOMENT = 0.1
 
 
 @attrs.define(eq=False, repr=False)
@@ -141,7 +143,8 @@ class Supervisor:
 
     async def _run_once(self) -> None:
         """Run OpenBao until this node is no longer a member. Raises EmbeddedStorageFailed if it ends before."""
-        folder, node = self._node.folder, self._node
+        folder = self._node.folder
+        node = self._node
         if node.place is not None:
             folder.keep_reserve()
         completed = folder.completed
@@ -204,11 +207,14 @@ class Supervisor:
         """Look regularly whether OpenBao answers, what it says, and whether it has space."""
         answered = trio.current_time()
         while trio.current_time() < answered + SILENCE:
-            answers, lacking = True, ""
+            answers = True
+            lacking = ""
             try:
                 await bao.keeper.health()
             except NoResponse as error:
-                answers, lacking = False, shortage(error)  # here: no reason to end an OpenBao that answers others
+                # here: no reason to end an OpenBao that answers others
+                answers = False
+                lacking = shortage(error)
             try:
                 self._read_log(bao.log)
             except OSError as error:
@@ -349,7 +355,8 @@ async def _obtain(node: StorageNode) -> None:
     node.folder.start_anew()
     async with node.running(node_id) as bao:
         if await _join(node, bao):
-            health, peers = await wait_until_usable(node, bao), (await node.peers().look()).values()
+            health = await wait_until_usable(node, bao)
+            peers = (await node.peers().look()).values()
             forced = max((peer.forced for peer in peers if peer.cluster == health.cluster_id), default=0)
             node.complete(node_id, health, forced)
             _log.info("joined the storage cluster", node=node_id)
@@ -372,7 +379,9 @@ async def _obtain(node: StorageNode) -> None:
 async def _join(node: StorageNode, bao: RunningBao) -> bool:
     """Wait until this node belongs to the cluster: then a login works. Return False if it is to create the storage."""
     assert node.place is not None
-    peers, since, told = node.peers(), trio.current_time(), ""
+    peers = node.peers()
+    since = trio.current_time()
+    told = ""
     while True:
         try:
             await bao.keeper.log_in()
@@ -385,12 +394,14 @@ async def _join(node: StorageNode, bao: RunningBao) -> bool:
             return False
         now = trio.current_time()
         if reason != node.findings.get(CLUSTER):
-            node.findings[CLUSTER], since = reason, now
+            node.findings[CLUSTER] = reason
+            since = now
         if now > since + (_REMINDER if told == reason else _AT_FIRST):
             _log.warning(
                 "this node is still waiting to join or create the storage cluster. See the reason field for what to do",
                 reason=reason,
                 told="storage",
             )
-            since, told = now, reason
+            since = now
+            told = reason
         await trio.sleep(_NEXT_TRY)
