@@ -102,11 +102,7 @@ class VaultClient:
                 if delay is None or 0 < seconds_left <= delay:  # this says more than the caller's timeout would
                     self._tell("storage request failed", need, error)
                     storage_error = in_our_words(error, need)
-                    if self._disk_full and not is_disk_full:
-                        raise StorageUnavailable(
-                            f"{storage_error}. The storage disk was full earlier: check its free space"
-                        ) from error
-                    raise storage_error from error
+                    raise self._add_disk_full_hint(storage_error, is_disk_full=is_disk_full) from error
                 may_have_succeeded = True
                 self._tell("storage request will be retried", need, error, retry_in=delay)
             else:
@@ -122,6 +118,12 @@ class VaultClient:
             else:
                 await trio.sleep(delay)
             ticket = self.quota.place(urgent=urgent)
+
+    def _add_disk_full_hint(self, error: Exception, *, is_disk_full: bool) -> Exception:
+        """Return the error, with a hint if Vault reported a full disk earlier but not in this response."""
+        if self._disk_full and not is_disk_full:
+            return StorageUnavailable(f"{error}. The storage disk was full earlier: check its free space")
+        return error
 
     def _tell(self, event: str, need: Need, error: Exception, **more: float) -> None:
         """Log a failure. Each reason is a warning only once, until Vault responds again."""
@@ -210,8 +212,8 @@ class VaultClient:
         if (kind, version) != ("kv", "2"):
             description = f"KV version {version}" if kind in {"kv", "generic"} else f"of type '{kind}'"
             raise StorageUnavailable(
-                f"the engine at storage.vault.secret_engine ('{self._engine}') is {description}, but must be KV version 2: "
-                "set it to a KV version 2 engine, and restart the server"
+                f"the engine at storage.vault.secret_engine ('{self._engine}') is {description}, but must be KV "
+                "version 2: set it to a KV version 2 engine, and restart the server"
             )
         if self.config.namespace:
             health = await self._transport.look("sys/health?standbyok=true")
