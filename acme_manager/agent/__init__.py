@@ -1,9 +1,9 @@
-"""`acme-manager-client`: looks after the certificates of one host, and never loses one.
+"""The agent, `acme-manager-client`: manages the certificates of one host, and never loses a certificate.
 
-Each run looks at the disk and the server, makes a plan, and carries it out. What another host lists or a service's
-settings name is not removed, and while no server answers, everything stays as it is.
+Each run inspects the disk and the server, makes a plan, and applies the plan. A certificate that another host lists,
+or that a service's configuration refers to, is not removed. While no server responds, nothing is changed.
 
-The doors: `agent` is the service, and `subcommands` answer people; `flags` say what both do, and `run` does it. For
-`setup`, there is `new_host`, and the parts of `config` and `server` that it reads. Begin with `run.py`, then
-`planning.py`, which is pure.
+Public modules: `daemon` is the service, `subcommands` are the interactive commands, `flags` configures both, and `run`
+performs a run. `setup` uses `new_host` and parts of `config` and `server`. Start reading at `run.py`, then
+`planning.py`, which has no side effects.
 """

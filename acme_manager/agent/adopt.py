@@ -1,9 +1,9 @@
-"""Take over certificates from other programs: no new order while they are valid (`-import`).
+"""Imports certificates from other ACME clients (`-import`), so that no order is needed while they are valid.
 
 Certbot, lego, acme.sh and Traefik each have their own file layout, which may change. So all files below a folder
-are read, and matched by their content: a leaf with its key by the public key, with its chain by signatures.
+are read and matched by content: a leaf with its key by the public key, and with its chain by signatures.
 
-Everything here blocks: call it in a thread.
+All synchronous functions in this module may block: call them in a thread.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ _LONGEST_CHAIN = 8
 
 
 class ImportRefused(AcmeManagerError):
-    """The folder can't be searched."""
+    """The path given to `-import` can't be searched."""
 
 
 @attrs.frozen(kw_only=True)
 class FoundCertificate:
-    """A certificate whose key was found, too. All text is PEM."""
+    """A certificate on disk whose private key was found, too. Certificate, chain and key are PEM."""
 
     names: frozenset[str]
     domain: str  # one of the names, not a wildcard if possible
@@ -69,37 +69,37 @@ class FoundCertificate:
 
 
 def find(folder: Path, password: str = "") -> Search:
-    """Search a folder and everything below it, or a single file. Raises ImportRefused."""
+    """Scan a folder recursively, or a single file, for certificates and their keys. Raises ImportRefused."""
     if not (folder.is_dir() or folder.is_file()):
         raise ImportRefused(
             f"there is no file or directory {folder}: give -import the directory where certbot, lego or acme.sh keeps "
             "its files, or a PKCS#12 or PEM file with a certificate and its key"
         )
-    search = Search(password)
-    files = files_below(folder, {VERSIONS}, search.troubles) if folder.is_dir() else [folder]
-    for number, file in enumerate(files):
-        if number == _MOST_FILES:
+    scan = Search(password)
+    files = files_below(folder, {VERSIONS}, scan.troubles) if folder.is_dir() else [folder]
+    for index, file in enumerate(files):
+        if index == _MOST_FILES:
             raise ImportRefused(
                 f"{folder} has more than {_MOST_FILES} files: give -import a directory that contains only certificates"
             )
-        search.read(file)
-    search.match()
-    return search
+        scan.read(file)
+    scan.match()
+    return scan
 
 
 class Search:
-    """Collects certificates and keys from files, and matches them.
+    """Collects certificates and keys from files, and matches each certificate with its key and chain.
 
-    `found` has the newest certificate for each set of names. `troubles` say what could not be read.
+    `by_names` has the newest certificate for each set of names. `errors` describes the files that could not be read.
     """
 
     def __init__(self, password: str = "") -> None:
         self.found: dict[frozenset[str], FoundCertificate] = {}
-        self.by_type: dict[tuple[frozenset[str], str], FoundCertificate] = {}  # a service may have one of each
+        self.by_type: dict[tuple[frozenset[str], str], FoundCertificate] = {}  # a service may have several key types
         self.troubles: list[str] = []
         self.needs_password = False
         self._password = password
-        self._keys: dict[bytes, str] = {}  # by public key
+        self._keys: dict[bytes, str] = {}
         self._certificates: dict[x509.Certificate, Path] = {}
 
     def read(self, path: Path) -> None:
@@ -113,15 +113,15 @@ class Search:
             return
         for certificate in file.certificates:
             self._certificates.setdefault(certificate, path)
-        for entry in file.private_keys:
+        for private_key in file.private_keys:
             with self._odd_one(path):
-                self._keys[spki(read_key(entry.pem))] = entry.pem
+                self._keys[spki(read_key(private_key.pem))] = private_key.pem
         self.troubles += [f"{path}: the file {problem}" for problem in file.problems]
         self.needs_password |= file.needs_password
 
     @contextmanager
     def _odd_one(self, file: Path) -> Iterator[None]:
-        """Note what is wrong with one of the things in a file: the others may be all that is needed."""
+        """Record an invalid key or certificate and continue: the rest of the file may be all that is needed."""
         try:
             yield
         except (ValueError, InvalidRequest) as error:
@@ -129,50 +129,58 @@ class Search:
 
     def match(self) -> None:
         """Find the key and the chain of each certificate."""
-        for leaf, source in sorted(self._certificates.items(), key=lambda one: one[0].not_valid_before_utc):
-            if key := self._keys.get(spki(leaf)):
+        oldest_first = sorted(self._certificates.items(), key=lambda item: item[0].not_valid_before_utc)
+        for leaf, source in oldest_first:
+            key = self._keys.get(spki(leaf))
+            if key:
                 with self._odd_one(source):
-                    one = self._whole(leaf, key, source)
-                    self.found[one.names] = self.by_type[one.names, key_type(key)] = one
+                    importable = self._whole(leaf, key, source)
+                    self.found[importable.names] = importable
+                    self.by_type[importable.names, key_type(key)] = importable
 
     def _whole(self, leaf: x509.Certificate, key: str, source: Path) -> FoundCertificate:
         pem = _pem(leaf)
-        facts = describe(pem)
-        names = [one.value for one in facts.names]
-        if not names:  # then its common name says what it is for
-            common = leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[:1]
-            names = [parse_identifier("".join(str(one.value) for one in common)).value]
+        details = describe(pem)
+        names = [identifier.value for identifier in details.names]
+        if not names:  # without SANs, the common name is the certificate's name
+            common_names = leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[:1]
+            names = [parse_identifier("".join(str(attribute.value) for attribute in common_names)).value]
         organisation = leaf.issuer.get_attributes_for_oid(x509.NameOID.ORGANIZATION_NAME)
         return FoundCertificate(
             names=frozenset(names),
-            domain=next((one for one in names if not one.startswith("*")), "".join(names[:1])),
+            domain=next((name for name in names if not name.startswith("*")), "".join(names[:1])),
             certificate=pem,
             chain="".join(map(_pem, self._chain(leaf))),
             key=key,
-            not_before=facts.not_before,
-            not_after=facts.not_after,
+            not_before=details.not_before,
+            not_after=details.not_after,
             authority=str(organisation[0].value) if organisation else leaf.issuer.rfc4514_string(),
             source=source,
         )
 
     def _chain(self, leaf: x509.Certificate) -> Iterator[x509.Certificate]:
         """Yield the certificates between a leaf and its root."""
-        one = leaf
+        current = leaf
         for _ in range(_LONGEST_CHAIN):
-            issuer = next((other for other in self._certificates if _issued(one, other)), None)
+            issuer = next((candidate for candidate in self._certificates if _issued(current, candidate)), None)
             if issuer is None or issuer.subject == issuer.issuer:
                 return
             yield issuer
-            one = issuer
+            current = issuer
 
 
 def files_below(folder: Path, apart: Collection[str], troubles: list[str]) -> Sequence[Path]:
-    """Return all files, links first: certbot's point to the files in use. `troubles` gets what can't be looked into."""
+    """Return all files below a folder. Unreadable folders are added to `errors`.
+
+    Symbolic links come first, because certbot's links point to the files in use.
+    """
     files = []
-    for place, folders, names in os.walk(folder, onerror=lambda it: troubles.append(f"{it.filename}: {it.strerror}")):
-        folders[:] = [one for one in folders if one not in apart]
-        files += [Path(place, name) for name in names if Path(place, name).is_file()]
-    return sorted(files, key=lambda one: (not one.is_symlink(), one))
+    for directory, subfolders, file_names in os.walk(
+        folder, onerror=lambda error: troubles.append(f"{error.filename}: {error.strerror}")
+    ):
+        subfolders[:] = [subfolder for subfolder in subfolders if subfolder not in apart]
+        files += [Path(directory, name) for name in file_names if Path(directory, name).is_file()]
+    return sorted(files, key=lambda path: (not path.is_symlink(), path))
 
 
 def _issued(one: x509.Certificate, by: x509.Certificate) -> bool:
@@ -188,25 +196,25 @@ def _pem(certificate: x509.Certificate) -> str:
 
 
 _ISSUER = "CHANGE-ME"
-_KEY_TYPES = {one.lower() for one in KeyType}
+_KEY_TYPES = {member.lower() for member in KeyType}
 
 
 class Adopted(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for a configured certificate that was found: its entry for the record, or why it was not imported."""
+    """The result of importing one configured certificate: its state file entry, or the reason for skipping it."""
 
     identity: str
     source: Path
     entry: KnownCertificate | None = None
     why: str = ""
-    other_key: str = ""  # its key's type, if the next certificate will have another one that nobody has asked for
+    other_key: str = ""  # the imported key's type, if the next order would change that type unasked
 
     def __str__(self) -> str:
         result = "imported" if self.entry else "not imported"
-        why = f": {self.why}" if self.why else ""
+        details = f": {self.why}" if self.why else ""
         if self.other_key:
-            asked = f"unless you set 'key_type: {self.other_key}' on the certificate in the configuration"
-            why += f"; the next certificate will get a new {DEFAULT_KEY_TYPE} key, {asked}"
-        return f"{self.identity} {result} from {self.source}{why}"
+            advice = f"unless you set 'key_type: {self.other_key}' on the certificate in the configuration"
+            details += f"; the next certificate will get a new {DEFAULT_KEY_TYPE} key, {advice}"
+        return f"{self.identity} {result} from {self.source}{details}"
 
 
 def adopt(
@@ -217,74 +225,89 @@ def adopt(
     taken: Mapping[str, Certificate],
     issuers: Sequence[str] = (),
 ) -> list[Adopted]:
-    """Install what was found for configured certificates, except for those of which the server has others (`taken`).
+    """Install the scanned certificates that are configured, unless the server has a different one of that name.
 
-    Certificates that are due for renewal are left out: the next run orders them. So are those whose issuer the server
-    lacks, if its `issuers` are known: otherwise nobody would notice until they are due.
+    Certificates that are due for renewal are skipped: the next run orders them. If the server's `issuers` are known,
+    certificates with any other issuer are skipped too: otherwise the mistake would go unnoticed until renewal.
     """
-    adopted = []
-    for identity, wanted in config.wanted.items():
-        names = names_of(wanted)
-        found = finding.by_type.get((names, wanted.key_type.lower())) or finding.found.get(names)
-        if found is None:
+    results = []
+    for identity, configured in config.wanted.items():
+        names = names_of(configured)
+        importable = finding.by_type.get((names, configured.key_type.lower())) or finding.found.get(names)
+        if importable is None:
             continue
-        kind = key_type(found.key)
-        one = Adopted(
+        imported_key_type = key_type(importable.key)
+        result = Adopted(
             identity=identity,
-            source=found.source,
-            other_key=kind if not wanted.key_type and kind in _KEY_TYPES - {DEFAULT_KEY_TYPE} else "",
+            source=importable.source,
+            other_key=imported_key_type
+            if not configured.key_type and imported_key_type in _KEY_TYPES - {DEFAULT_KEY_TYPE}
+            else "",
         )
         try:
-            there = taken.get(identity)
-            if there and there.fingerprint != fingerprint(found.certificate + found.chain * wanted.bundle):
+            server_certificate = taken.get(identity)
+            installed_pem = importable.certificate + importable.chain if configured.bundle else importable.certificate
+            if server_certificate and server_certificate.fingerprint != fingerprint(installed_pem):
                 raise InstallRefused(
                     "the server already has a different certificate with this name, which the agent uses instead. To "
                     "import this certificate as well, give it a different 'name' in the agent's configuration"
                 )
-            if issuers and not there and wanted.issuer not in issuers:
+            if issuers and not server_certificate and configured.issuer not in issuers:
                 raise InstallRefused(
-                    f"the server has no issuer '{wanted.issuer}' for this token: set 'issuer' to one of "
+                    f"the server has no issuer '{configured.issuer}' for this token: set 'issuer' to one of "
                     f"{listed(issuers)}"
                 )
-            entry = _take(config.common, wanted, found, now)
-            adopted.append(replace(one, entry=attrs.evolve(entry, imported=None) if there else entry))
+            entry = _take(config.common, configured, importable, now)
+            results.append(replace(result, entry=attrs.evolve(entry, imported=None) if server_certificate else entry))
         except (InstallRefused, InvalidRequest) as error:
-            adopted.append(replace(one, why=str(error)))
-    return adopted
+            results.append(replace(result, why=str(error)))
+    return results
 
 
 def suggestion(config: ClientConfig, finding: Search) -> str:
-    """Return entries for client-config.yml for what was found but is not configured; empty if there is nothing.
+    """Return client-config.yml entries for the scanned certificates that are not configured; empty if none.
 
-    They are valid whatever issuer people fill in, also if that is the same for all.
+    The entries are valid whichever issuers the user fills in, even if all get the same issuer.
     """
     common = attrs.evolve(config.common, certificate_dir=config.common.certificate_dir or Path())
 
-    def files_of(name: str, domain: str) -> set[Path]:
+    def installed_paths(name: str, domain: str) -> set[Path]:
         return set(paths_of(common, name or f"{_ISSUER}/{domain}").every())
 
-    taken = {file for one in config.certificates for file in files_of(one.name, one.domain)}
-    known, texts = {names_of(one) for one in config.certificates}, []
-    for found in sorted(finding.found.values(), key=lambda one: one.domain):
-        if found.names in known:
+    used_paths = {
+        file for configured in config.certificates for file in installed_paths(configured.name, configured.domain)
+    }
+    configured_name_sets = {names_of(configured) for configured in config.certificates}
+    snippets = []
+    for importable in sorted(finding.found.values(), key=lambda candidate: candidate.domain):
+        if importable.names in configured_name_sets:
             continue
-        names = chain([""], (f"{found.domain.removeprefix('*.')}-{number}" for number in count(2)))
-        name = next(one for one in names if not taken & files_of(one, found.domain))
-        taken |= files_of(name, found.domain)
-        entry = {"domain": found.domain, "issuer": _ISSUER, **({"name": name} if name else {})}
-        kind = key_type(found.key)
-        if kind in _KEY_TYPES:
-            entry["key_type"] = kind
-        others = sorted(found.names - {found.domain})
-        if others:
-            entry["san"] = ",".join(others)
-        told = f"  # {found.source}: issued by {found.authority}, valid until {found.not_after:%Y-%m-%d}\n"
-        texts.append(told + entry_lines(entry))
-    return "".join(texts)
+        candidate_names = chain([""], (f"{importable.domain.removeprefix('*.')}-{number}" for number in count(2)))
+        name = next(
+            candidate for candidate in candidate_names if not used_paths & installed_paths(candidate, importable.domain)
+        )
+        used_paths |= installed_paths(name, importable.domain)
+        entry = {"domain": importable.domain, "issuer": _ISSUER}
+        if name:
+            entry["name"] = name
+        imported_key_type = key_type(importable.key)
+        if imported_key_type in _KEY_TYPES:
+            entry["key_type"] = imported_key_type
+        alternative_names = sorted(importable.names - {importable.domain})
+        if alternative_names:
+            entry["san"] = ",".join(alternative_names)
+        comment = (
+            f"  # {importable.source}: issued by {importable.authority}, valid until {importable.not_after:%Y-%m-%d}\n"
+        )
+        snippets.append(comment + entry_lines(entry))
+    return "".join(snippets)
 
 
 def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertificate, now: datetime) -> KnownCertificate:
-    """Install a certificate that was found. Raises InstallRefused, and InvalidRequest for a wrong renewal window."""
+    """Install an importable certificate, and return its state file entry.
+
+    Raises InstallRefused, and InvalidRequest for an invalid renewal window.
+    """
     if common.certificate_dir is None or not common.certificate_deploy:
         raise InstallRefused(
             "installing files is disabled: in the 'common' section of the agent's configuration, set "
@@ -297,16 +320,16 @@ def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertific
             f"the certificate has been due for renewal since {order_from:%Y-%m-%d}, so it is not imported. No action "
             "is needed: the agent's next run orders a new certificate"
         )
-    versions = CertificateFiles(common=common, identity=wanted.identity, wanted=wanted)
+    certificate_files = CertificateFiles(common=common, identity=wanted.identity, wanted=wanted)
     certificate = found.certificate + found.chain if wanted.bundle else found.certificate
-    installed = versions.installed().certificate
+    installed = certificate_files.installed().certificate
     if installed and not installed.startswith(found.certificate):
         raise InstallRefused(
             "a different certificate is already installed. To replace it, run this command and then repeat the import: "
-            f"rm {quote(str(versions.paths.certificate))}"
+            f"rm {quote(str(certificate_files.paths.certificate))}"
         )
     parts = Parts(certificate=certificate, chain=found.chain, key=found.key)
-    files = versions.install(parts, now, bundle=wanted.bundle)
+    files = certificate_files.install(parts, now, bundle=wanted.bundle)
     imported = Imported(
         source=str(found.source),
         names=tuple(sorted(found.names)),
@@ -325,10 +348,10 @@ def _take(common: CommonSection, wanted: WantedCertificate, found: FoundCertific
 
 
 async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
-    """Search a folder and install what is configured; return an exit code and the text to print.
+    """Scan a folder and install the configured certificates. Return the exit code and the text to print.
 
-    Raises ImportRefused, ConfigInvalid. Without a server nothing is installed: it may already have the same
-    certificates.
+    Raises ImportRefused and ConfigInvalid. While no server responds, nothing is installed, because the server may
+    already have the same certificates.
     """
     if runner.flags.pull_only:
         return INVALID, (
@@ -342,24 +365,24 @@ async def import_from(runner: Runner, folder: Path) -> tuple[int, str]:
             return UNREACHABLE, (
                 f"nothing was imported, because the server's certificates could not be fetched: {server.why}"
             )
-        finding = await trio.to_thread.run_sync(find, folder, password)
-        lines = [f"skipped, can't be read: {trouble}" for trouble in finding.troubles]
+        scan = await trio.to_thread.run_sync(find, folder, password)
+        lines = [f"skipped, can't be read: {error}" for error in scan.troubles]
         issuers = await view.tools.manager.issuers()
-        work = partial(adopt, view.tools.config, finding, runner.clock.now(), taken=server, issuers=issuers)
-        for one in await trio.to_thread.run_sync(work):
-            if one.entry is not None:
-                await view.tools.state_file.note(one.identity, one.entry)
-            lines.append(str(one))
-        further = suggestion(view.tools.config, finding)
-        if further:
+        import_all = partial(adopt, view.tools.config, scan, runner.clock.now(), taken=server, issuers=issuers)
+        for result in await trio.to_thread.run_sync(import_all):
+            if result.entry is not None:
+                await view.tools.state_file.note(result.identity, result.entry)
+            lines.append(str(result))
+        suggested_entries = suggestion(view.tools.config, scan)
+        if suggested_entries:
             choices = listed(issuers) or "see the server's Issuers page"
             lines += [
                 f"These certificates are not configured yet. Add the entries below to the 'certificate' list in "
                 f"{runner.flags.config_path}, replace {_ISSUER} with an issuer ({choices}), and run -import again:",
-                further,
+                suggested_entries,
             ]
-        elif not finding.found:
+        elif not scan.found:
             lines.append(f"no certificate with its private key was found in {folder}")
-        if finding.needs_password and not password:
+        if scan.needs_password and not password:
             lines.append(PASSWORD_HINT)
-    return OK if finding.found else INVALID, "\n".join(lines)
+    return OK if scan.found else INVALID, "\n".join(lines)

@@ -1,7 +1,7 @@
-"""Commands before and after a change: argument lists, with a shell only if configured.
+"""Runs `pre_cmd_run` and `post_cmd_run` commands as argument lists, with a shell only if configured.
 
-People who write `a && b` mean a shell. Without one, `a` would get `&&` and `b` as arguments, do half of the work, and
-often succeed. So `-config-check` refuses what only a shell understands, unless it is in quotes, and it is not run.
+A user who writes `a && b` expects a shell. Without one, `a` would get `&&` and `b` as arguments, do half of the work,
+and often succeed. So a command with unquoted shell syntax is rejected by `-config-check`, and is not run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from acme_manager.util.files import search_path
 
 _log = structlog.get_logger(__name__)
 
-CHANGED = "ACME_MANAGER_CHANGED"  # has the identities of changed certificates for a command, one per line
+CHANGED = "ACME_MANAGER_CHANGED"  # passes the identities of changed certificates, one per line
 
 FOR_A_SHELL = (
     "which only a shell understands: set 'cmd_shell: true' in 'common', or put the word in single quotes to pass it "
@@ -37,10 +37,10 @@ FOR_A_SHELL = (
 
 _QUOTES = r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\""""
 _WORD = re.compile(rf"""(?:{_QUOTES}|[^\s\\'"])+""", re.DOTALL)
-_EXPANSION = r"\$[\w{(@*#?$!-]|`"  # which a shell also finds in double quotes
+_EXPANSION = r"\$[\w{(@*#?$!-]|`"  # a shell also expands these inside double quotes
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 _SHELL = re.compile(rf"&&|\|\|?|;|&(?!\S)|[<>]|{_EXPANSION}|(?<!\S)~|\A\s*{_ASSIGNMENT.pattern}")
-_MAYBE_SHELL = re.compile(r"\*|\n|(?<!\S)#")  # programs understand some of it, too: systemctl reload php*-fpm
+_MAYBE_SHELL = re.compile(r"\*|\n|(?<!\S)#")  # also valid without a shell: systemctl reload php*-fpm
 
 _INTERPRETER = re.compile(r"(?:ba|da|k|z)?sh|python[\d.]*|perl|ruby")
 _SHELL_NAME = re.compile(r"(?:ba|da|k|z)?sh")
@@ -50,15 +50,15 @@ _PROGRAM_NAME = re.compile(r"[\w./+-]+")
 _TYPOGRAPHIC = re.compile("[\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a\u2013\u2014]")  # quotes and dashes
 
 _OURS = frozenset({"ACME_MANAGER_TOKEN", "CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET"})
-_OUTPUT_SHOWN = 2000  # characters, from the end
-_ROOM = 64 * 1024  # bytes on disk that output should have
-_GRACE = 2.0  # seconds between SIGTERM and SIGKILL
-_LAST = 3.0  # seconds to wait after that: the process may be stuck in the kernel, on a disk that does not respond
+_OUTPUT_SHOWN = 2000  # how much of a failed command's output is shown
+_ROOM = 64 * 1024  # free disk space needed to capture output in a file
+_GRACE = 2.0  # between SIGTERM and SIGKILL
+_LAST = 3.0  # the process may be stuck in the kernel, on a disk that does not respond
 _CHANGE_USER = 1 << 6 | 1 << 7  # CAP_SETGID and CAP_SETUID (capabilities(7))
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
-    """What to run, and its timeout in seconds."""
+    """A configured `pre_cmd_run` or `post_cmd_run` command line, and its timeout in seconds."""
 
     text: str
     timeout: float
@@ -71,29 +71,37 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shell_syntax(self) -> str:
-        """The first thing outside of quotes that is for a shell; empty if there is none, or if a shell runs this."""
-        bare = _bare(self.text.strip())
-        found = None if self.shell else _SHELL.search(bare) or _MAYBE_SHELL.search(bare)
-        if found is None:
+        """A description of the first unquoted shell syntax; empty if there is none, or if a shell runs the command."""
+        if self.shell:
             return ""
-        return "a second line" if found[0] == "\n" else f"'{'$' if found[0][0] == '$' else found[0].strip()}'"
+        unquoted = _bare(self.text.strip())
+        match = _SHELL.search(unquoted) or _MAYBE_SHELL.search(unquoted)
+        if match is None:
+            return ""
+        syntax = match[0]
+        if syntax == "\n":
+            return "a second line"
+        symbol = "$" if syntax.startswith("$") else syntax.strip()
+        return f"'{symbol}'"
 
     @property
     def typographic(self) -> str:
-        """The first quote or dash outside of quotes that a word processor has replaced; empty if there is none."""
-        found = _TYPOGRAPHIC.search(_bare(self.text))
-        return found[0] if found else ""
+        """The first unquoted typographic quote or dash, as word processors insert; empty if there is none."""
+        match = _TYPOGRAPHIC.search(_bare(self.text))
+        return match[0] if match else ""
 
     def expands(self, path: str) -> bool:
-        """Return whether a shell takes a path with `*` for a pattern here."""
+        """Return whether a shell would expand this path with `*`, because it is unquoted in the command."""
         return self.shell and path in _bare(self.text)
 
     def is_for_a_shell(self) -> bool:
-        """Return whether a shell would run something else than we would. Looks for files, so it blocks."""
+        """Return whether the command has no shell, but a shell would run it differently. Blocks to expand globs."""
         if self.shell:
             return False
         patterns = [word for word in _WORD.findall(self.text) if "*" in _bare(word)]
-        return bool(_SHELL.search(_bare(self.text))) or any(glob(shlex.split(one)[0]) for one in patterns)  # noqa: PTH207 may be absolute
+        if _SHELL.search(_bare(self.text)):
+            return True
+        return any(glob(shlex.split(pattern)[0]) for pattern in patterns)  # noqa: PTH207 may be absolute
 
     @property
     def program(self) -> str:
@@ -102,7 +110,7 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def label(self) -> str:
-        """The command as messages name it. A shell script is outlined by its programs: arguments may be secrets."""
+        """The command's name in messages. A shell script is reduced to its programs, as arguments may be secrets."""
         try:
             shell, option, script, *_ = self.arguments
         except ValueError:
@@ -115,27 +123,31 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.program} {option} {outline}".strip()
 
     def trouble(self) -> str:
-        """Return why the program can't be run on this host; empty if it can, or if that is for a shell to find out."""
+        """Return why the program can't be run on this host; empty if it can, or if only a shell can find out."""
         folders = search_path(os.environ)
-        where = "on this host" if "/" in self.program else f"in PATH ({folders})"
-        absent = f"there is no program '{self.program}' {where}"
+        location = "on this host" if "/" in self.program else f"in PATH ({folders})"
+        not_found_message = f"there is no program '{self.program}' {location}"
         try:
-            program, script = ("", "") if self.shell_syntax else (*self.arguments, "")[:2]
+            if self.shell_syntax or not self.arguments:
+                return ""
+            program, script = (*self.arguments, "")[:2]
             path = program if "/" in program else which(program, path=folders)
             if script.startswith("/") and _INTERPRETER.fullmatch(Path(program).name) and not Path(script).exists():
                 return f"there is no script '{script}' on this host"
-            return unstartable(Path(path)) if path else program and absent
+            if path:
+                return unstartable(Path(path))
+            return not_found_message if program else ""
         except FileNotFoundError:
-            return absent
+            return not_found_message
         except (OSError, ValueError, IndexError):
             return ""
 
 
 async def run_command(command: Command, changed: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Run a command to its end, and return what went wrong; empty if nothing did.
+    """Run a command to completion, and return its error message; empty on success.
 
-    What only a shell can run is not run at all. The command does not get our token. At its timeout it is terminated,
-    together with everything it has started.
+    A command that needs a shell but has none is not run. The command does not get the agent's token. At its timeout it
+    is terminated, together with every process that it has started.
     """
     if await trio.to_thread.run_sync(command.is_for_a_shell):
         return f"'{command.program}' was not run: the command contains {command.shell_syntax}, {FOR_A_SHELL}"
@@ -152,21 +164,21 @@ async def run_command(command: Command, changed: Sequence[str], environ: Mapping
                 start_new_session=True,
             )
         except (OSError, ValueError) as error:
-            trouble = await trio.to_thread.run_sync(command.trouble)
-            return f"'{command.program}' can't be run: {trouble or error}"
-        code: int | None = None
+            reason = await trio.to_thread.run_sync(command.trouble)
+            return f"'{command.program}' can't be run: {reason or error}"
+        exit_code: int | None = None
         try:
             with trio.move_on_after(command.timeout):
-                code = await process.wait()
+                exit_code = await process.wait()
         finally:
-            if code is None:
+            if exit_code is None:
                 with trio.move_on_after(_GRACE + _LAST, shield=True):
                     await _end(process)
-        if code is None:
+        if exit_code is None:
             return f"'{command.label}' timed out and was terminated after {command.timeout:g} s{_said(output)}"
-        if code:
-            withheld = await trio.to_thread.run_sync(_withheld)
-            return f"'{command.label}' exited with code {code}{_said(output)}{withheld}"
+        if exit_code:
+            privilege_hint = await trio.to_thread.run_sync(_withheld)
+            return f"'{command.label}' exited with code {exit_code}{_said(output)}{privilege_hint}"
         _log.info("command succeeded", command=command.program)
         return ""
 
@@ -195,30 +207,31 @@ def _outline(script: str) -> str:
 
 
 def _bare(text: str) -> str:
-    """Return a command with a dot for everything in quotes, except for what a shell expands there."""
+    """Return a command with each quoted part replaced by a dot, plus any expansions that a shell applies there."""
 
-    def dot(found: re.Match[str]) -> str:
-        inner = re.sub(r"\\.", "", found[0], flags=re.DOTALL) if found[0].startswith('"') else ""
+    def mask(match: re.Match[str]) -> str:
+        inner = re.sub(r"\\.", "", match[0], flags=re.DOTALL) if match[0].startswith('"') else ""
         return "." + "".join(re.findall(_EXPANSION, inner))
 
-    return re.sub(_QUOTES, dot, text, flags=re.DOTALL)
+    return re.sub(_QUOTES, mask, text, flags=re.DOTALL)
 
 
 def _unnamed_file() -> IO[bytes]:
-    """Open one on disk, as a process that the command leaves running may write for years; else in memory.
+    """Open an unnamed file on disk for a command's output, or in memory if the disk can't be used.
 
-    A container may have no folder to write to, and on a full disk, a command fails that only says what it does.
+    Disk is preferred, because a process that the command leaves running may write for years. But a container may have
+    no writable folder, and on a full disk a command would fail just by printing its progress.
     """
     try:
-        with tempfile.TemporaryFile() as trial:
-            os.posix_fallocate(trial.fileno(), 0, _ROOM)
+        with tempfile.TemporaryFile() as space_check:
+            os.posix_fallocate(space_check.fileno(), 0, _ROOM)
         return tempfile.TemporaryFile()
     except OSError:
         return os.fdopen(os.memfd_create("output"), "w+b")
 
 
 async def _end(process: trio.Process) -> None:
-    with suppress(ProcessLookupError, PermissionError):  # we may not end what sudo runs
+    with suppress(ProcessLookupError, PermissionError):  # the agent may not signal what sudo runs
         os.killpg(process.pid, signal.SIGTERM)
     with trio.move_on_after(_GRACE):
         await process.wait()
@@ -235,13 +248,15 @@ def _said(output: IO[bytes]) -> str:
 
 
 def _withheld() -> str:
-    """Return what root may do in a shell, but not here, nor in a command; empty if there is nothing."""
+    """Return a hint about root privileges that the agent's sandbox withholds from commands; empty if none."""
     status = Path("/proc/self/status").read_text() if os.geteuid() == 0 else ""
     capabilities = re.search(r"(?m)^CapBnd:\s*(\w+)$", status)
     if capabilities is None:
         return ""
-    missing = [] if int(capabilities[1], 16) & _CHANGE_USER == _CHANGE_USER else ["switch users"]
+    missing = []
+    if int(capabilities[1], 16) & _CHANGE_USER != _CHANGE_USER:
+        missing.append("switch users")
     if not os.access("/etc", os.W_OK):
         missing.append("write to /etc")
-    why = f"the agent's systemd unit or container doesn't allow commands to {' or '.join(missing)}"
-    return f" ({why})" if missing else ""
+    explanation = f"the agent's systemd unit or container doesn't allow commands to {' or '.join(missing)}"
+    return f" ({explanation})" if missing else ""

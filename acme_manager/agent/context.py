@@ -1,4 +1,4 @@
-"""What the parts of a run work with."""
+"""The dependencies that all parts of an agent run share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from acme_manager.ports.clock import Clock
 
 
 class Tools(msgspec.Struct, frozen=True):
-    """The same for all parts of one run. If it is `forced`, nothing waits for its next try."""
+    """The configuration and dependencies of one agent run. A `forced` run ignores all retry delays."""
 
     config: ClientConfig
     manager: Manager
@@ -26,12 +26,12 @@ class Tools(msgspec.Struct, frozen=True):
 
     @property
     def now(self) -> float:
-        """The time in Unix seconds."""
+        """The current time in Unix seconds."""
         return self.clock.now().timestamp()
 
     @property
     def server_time(self) -> datetime:
-        """The time by the server's clock if a server has answered, since the clock of this host may be wrong."""
+        """The server's time if a server has responded, since this host's clock may be wrong; else the local time."""
         return self.manager.date or self.clock.now()
 
     def files(self, identity: str) -> CertificateFiles:

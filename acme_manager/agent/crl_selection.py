@@ -54,15 +54,15 @@ class CrlSelector:
     _restore_errors: dict[CrlSigner, str] = attrs.field(factory=dict, init=False)
 
     async def select(self, bundle: str) -> CrlSelection:
-        """Select from the server's bundle (PEM). Raises ManagerUnavailable and ManagerRefused.
+        """Select the CRLs to install from the server's bundle (PEM). Raises the server client's errors.
 
-        The CRL of a CA that is no longer in the bundle is removed, which makes services refuse that CA's clients.
-        The CRL of a trusted root is kept instead.
+        The CRL of a CA that is no longer in the bundle is removed, which makes services refuse that CA's clients. The
+        CRL of a trusted root is kept instead.
         """
         try:
             offered = await _parse_offered(bundle)
-            sent = [await self._restore_revocations(crl) for crl in offered]
-            if any(sent):
+            restore_requested = [await self._restore_revocations(crl) for crl in offered]
+            if any(restore_requested):
                 _, bundle = await self.manager.trust(self.issuer)
                 offered = await _parse_offered(bundle)
         except ValueError as error:

@@ -1,4 +1,4 @@
-"""How a certificate on the server compares with the one that the configuration asks for, or that is installed. Pure."""
+"""Compares a certificate on the server with its configuration and its installed version. Has no side effects."""
 
 from __future__ import annotations
 
@@ -18,59 +18,64 @@ DEFAULT_KEY_TYPE = "ec256"
 
 
 def differences(common: CommonSection, wanted: WantedCertificate, present: Certificate) -> list[str]:
-    """Return the fields in which the server's certificate is not what the configuration asks for."""
-    edited = [name for name in AGENT_EDITS if getattr(wanted, name) != getattr(present, name)]
-    return [*remade_for(common, wanted, present), *edited]
+    """Return the fields in which the server's certificate differs from the configuration."""
+    edited_fields = [name for name in AGENT_EDITS if getattr(wanted, name) != getattr(present, name)]
+    return [*remade_for(common, wanted, present), *edited_fields]
 
 
 def wish_of(common: CommonSection, wanted: WantedCertificate) -> str:
-    """Return something that is another once the configuration asks for another certificate."""
-    asked = common.cert_days, *(getattr(wanted, name) for name in AGENT_SETTINGS)
-    return hashlib.sha256(repr(asked).encode()).hexdigest()[:16]
+    """Return a short digest that changes whenever the configuration asks for a different certificate."""
+    settings = common.cert_days, *(getattr(wanted, name) for name in AGENT_SETTINGS)
+    return hashlib.sha256(repr(settings).encode()).hexdigest()[:16]
 
 
 def remade_for(common: CommonSection, wanted: WantedCertificate, present: Certificate) -> list[str]:
-    """Return the fields that differ from the existing certificate and require a new one."""
-    asked = attrs.evolve(wanted, days=wanted.days or common.cert_days)
+    """Return the fields that differ from the server's certificate and require a new certificate."""
+    effective = attrs.evolve(wanted, days=wanted.days or common.cert_days)
     changed = [
-        field for field in MADE_OF if field in AGENT_SETTINGS and getattr(asked, field) != getattr(present, field)
+        field for field in MADE_OF if field in AGENT_SETTINGS and getattr(effective, field) != getattr(present, field)
     ]
-    changed += [one for one in ("domain", "san") if names_in(getattr(wanted, one)) != names_in(getattr(present, one))]
-    # A certificate requested without the agent may have no key type on record: then nobody has asked for another one.
+    changed += [
+        field for field in ("domain", "san") if names_in(getattr(wanted, field)) != names_in(getattr(present, field))
+    ]
+    # A certificate requested without the agent may have no recorded key type, which does not count as a change.
     if present.key_type and present.key_type.lower() != key_type_of(wanted):
         changed.append("key_type")
     return changed
 
 
 def key_type_of(wanted: WantedCertificate) -> str:
-    """Return the type of key that the configuration asks for."""
+    """Return the key type that the configuration asks for, in lower case."""
     return (wanted.key_type or DEFAULT_KEY_TYPE).lower()
 
 
 def is_older(stored: StoredCertificate, installed: str, entry: KnownCertificate | None, now: datetime) -> bool:
-    """Return whether the server's version must not replace the one that is installed (PEM).
+    """Return whether the server's version is older than the installed version, and so must not replace it.
 
-    An older version may have been revoked, which the server no longer knows. Both the server's clock and the CA's dates
-    have to say that it is older: a clock may have been wrong, and some CAs let certificates begin at midnight.
+    An older version may have been revoked, which a restored server no longer knows. Both the server's clock and the
+    CA's dates must show that the version is older: a clock may have been wrong, and some CAs backdate certificates to
+    midnight.
     """
     try:
-        ours, theirs = describe(installed), describe(stored.cert)
+        local = describe(installed)
+        remote = describe(stored.cert)
     except ValueError:
         return False
-    if ours.not_after <= now:
+    if local.not_after <= now:
         return False
-    if theirs.not_after <= now:
+    if remote.not_after <= now:
         return True
-    known = entry.issued_at if entry and entry.fingerprint == fingerprint(installed) else 0
-    ours_issued = known or ours.not_before.timestamp() * 1000
-    # The Go program does not say when it has issued a certificate.
-    return theirs.not_before <= ours.not_before and 0 < stored.certificate.issued_at < ours_issued
+    recorded_issued_ms = entry.issued_at if entry and entry.fingerprint == fingerprint(installed) else 0
+    local_issued_ms = recorded_issued_ms or local.not_before.timestamp() * 1000
+    # The Go original does not report when it issued a certificate.
+    return remote.not_before <= local.not_before and 0 < stored.certificate.issued_at < local_issued_ms
 
 
 def has_gone_back(present: Certificate, entry: KnownCertificate | None, now: float) -> bool:
-    """Return whether the server has an older version than it had before, of what only a device has.
+    """Return whether the server now has an older version of a device's certificate than the state file records.
 
-    Only the server's dates can tell. One that is yet to come, in Unix seconds, is from a clock that was ahead.
+    The certificate is only on the device, so only the server's issue times can be compared. A recorded time after `now`
+    (Unix seconds) comes from a clock that was ahead, and is ignored.
     """
     if entry is None or is_ahead(entry.issued_at / 1000, now):
         return False

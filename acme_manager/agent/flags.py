@@ -1,4 +1,4 @@
-"""The agent's flags: the Go original's, and others. A field's default is its flag's; durations are in seconds."""
+"""The agent's flags, including those of the Go original. Each field has its flag's default; durations are seconds."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from acme_manager.util.files import read_value
 DEFAULT_URL = "http://localhost:8989/api/v1"
 UNLIMITED = "unlimited"
 PASSWORD_HINT = "To read protected files as they are, save the password in a file and add -password-file=FILE."  # noqa: S105
-_SOON = 0.001  # the shortest interval; zero would be a busy loop
+_SOON = 0.001  # zero would be a busy loop
 
 
 @attrs.frozen(kw_only=True)
@@ -134,7 +134,7 @@ class ClientFlags:
 
     @property
     def secret_files(self) -> tuple[Path, ...]:
-        """The files with secrets that flags name."""
+        """The files with secrets that the flags refer to."""
         return tuple(Path(name) for name in (self.token_file, self.client_key_file, self.tls_key_file) if name)
 
     @property

@@ -1,7 +1,7 @@
-"""Commands around a run: before anything changes on the server, and after files have changed on this host.
+"""Runs the hooks of a run: before anything changes on the server, and after files have changed on this host.
 
-After one has failed, a host goes back to earlier versions, and forward if it fails with these, too. So what was
-replaced is revoked only once the new version is served everywhere.
+If `post_cmd_run` fails, the host rolls back to the previous versions, and forward again if the command fails with those
+too. So a replaced version is revoked only once the new version is served everywhere.
 """
 
 from __future__ import annotations
@@ -34,102 +34,117 @@ _ON_SERVER = frozenset({StepKind.CREATE, StepKind.REMAKE, StepKind.CHANGE, StepK
 
 @attrs.frozen(kw_only=True)
 class CommandHooks:
-    """Runs the commands. `before` and `after` return what went wrong."""
+    """Runs `pre_cmd_run` and `post_cmd_run`, and rolls back certificates that make `post_cmd_run` fail."""
 
     tools: Tools
     environ: Mapping[str, str] = attrs.field(repr=False)
-    troubles: list[str] = attrs.field(factory=list)  # problems that did not make a command fail
+    troubles: list[str] = attrs.field(factory=list)  # errors that did not make a command fail
 
     @property
     def common(self) -> CommonSection:
-        """The settings of the commands."""
+        """The `common` section of the configuration, which has the hook settings."""
         return self.tools.config.common
 
     @property
     def due(self) -> Deliveries:
-        """What `after` delivers. While commands are configured and not enabled, their certificates wait for them."""
-        found = due(self.tools.state_file.notes.deliveries, self.tools.now, forced=self.tools.forced)
+        """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
+        deployments = due(self.tools.state_file.notes.deliveries, self.tools.now, forced=self.tools.forced)
         return {
-            identity: one
-            for identity, one in found.items()
+            identity: deployment
+            for identity, deployment in deployments.items()
             if self.common.cmd_enabled or not (self._own.get(identity) or self.common.post_cmd_run)
         }
 
     async def before(self, steps: Iterable[PlannedStep]) -> list[str]:
-        """Run `pre_cmd_run`, if anything is about to change on the server."""
+        """Run `pre_cmd_run` if anything is about to change on the server, and return its errors."""
         changing = [step.identity for step in steps if step.action in _ON_SERVER]
         return await self._run(self._command(self.common.pre_cmd_run, self.common.pre_cmd_timeout), changing)
 
     async def after(self) -> list[str]:
-        """Run the commands that are due: the certificates' own, then the common one.
+        """Run the due `post_cmd_run` commands, the certificates' own before the common one, and return the errors.
 
-        If one fails, certificates with `rollback` return to their previous version, and it runs again. If it fails with
-        that, too, the new version is not to blame: it comes back, and from then on only the command is repeated.
+        If a command fails, certificates with `rollback` return to their previous version, and the command runs again.
+        If it fails again, the new version is not the cause: that version is reinstalled, and from then on only the
+        command is retried.
         """
         problems: list[str] = []
-        deliveries = self.due
-        await self._note(deliveries)
-        for text, delivered in calls(deliveries, self._own, self.common.post_cmd_run).items():
-            command = self._command(text, self.common.post_cmd_timeout)
-            failed = await self._try(command, delivered)
-            problems += failed + (await self._try_previous(command, delivered) if failed else [])
+        deployments = self.due
+        await self._note(deployments)
+        for command_line, hooks_by_identity in calls(deployments, self._own, self.common.post_cmd_run).items():
+            command = self._command(command_line, self.common.post_cmd_timeout)
+            errors = await self._try(command, hooks_by_identity)
+            problems += errors
+            if errors:
+                problems += await self._try_previous(command, hooks_by_identity)
         return problems
 
     async def settle(self, shown: Mapping[str, str], others: Collection[str]) -> dict[str, str]:
-        """Note what services show, as `looked` takes it; return why and when commands will run again."""
+        """Record what services serve, and return by identity why and when `post_cmd_run` will be retried.
+
+        The arguments are those of `update_deployments_after_verification`.
+        """
         await self._note(looked(self.tools.state_file.notes.deliveries, shown, others))
-        ours = "; check the service's log, and that its configuration uses the new file"
+        advice = "; check the service's log, and that its configuration uses the new file"
         return {
-            identity: f"{one.why}{ours if identity in others else ''}; post_cmd_run is retried after "
-            f"{datetime.fromtimestamp(one.next_try, UTC):%H:%M} UTC"
-            for identity, one in self.tools.state_file.notes.deliveries.items()
-            if not one.served
-            and one.waits(self.tools.now)
-            and not one.may_be_running(self.tools.now, self.common.post_cmd_timeout)
+            identity: f"{deployment.why}{advice if identity in others else ''}; post_cmd_run is retried after "
+            f"{datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
+            for identity, deployment in self.tools.state_file.notes.deliveries.items()
+            if not deployment.served
+            and deployment.waits(self.tools.now)
+            and not deployment.may_be_running(self.tools.now, self.common.post_cmd_timeout)
             and self._command(self._own.get(identity, "") or self.common.post_cmd_run, 0)
         }
 
     async def _try(self, command: Command | None, delivered: Mapping[str, frozenset[After]]) -> list[str]:
-        """Run a command, and note before that it has begun: it may end this agent."""
-        before = {identity: self.tools.state_file.notes.deliveries[identity] for identity in delivered}
+        """Run a command and return its errors. The attempt is recorded first, as the command may stop this agent."""
+        previous = {identity: self.tools.state_file.notes.deliveries[identity] for identity in delivered}
         if command is not None:
-            await self._note({identity: one.begun(self.tools.now) for identity, one in before.items()})
-        failed = await self._run(command, list(delivered))
-        after = {identity: one.without(delivered[identity], self.tools.now) for identity, one in before.items()}
-        if failed:
-            what = failed[0].partition(": ")[0]  # its output may have secrets, and this goes to the server
-            why = (
-                f"services may still use an earlier version of the certificate, because {what}: see the agent's log "
+            await self._note({identity: deployment.begun(self.tools.now) for identity, deployment in previous.items()})
+        errors = await self._run(command, list(delivered))
+        updated = {
+            identity: deployment.without(delivered[identity], self.tools.now)
+            for identity, deployment in previous.items()
+        }
+        if errors:
+            summary = errors[0].partition(": ")[0]  # the output may contain secrets, and the server gets this text
+            reason = (
+                f"services may still use an earlier version of the certificate, because {summary}: see the agent's log "
                 "for the command's output"
             )
-            after = {identity: attrs.evolve(one, why=why) for identity, one in before.items()}
-        await self._note(after)
-        return failed
+            updated = {identity: attrs.evolve(deployment, why=reason) for identity, deployment in previous.items()}
+        await self._note(updated)
+        return errors
 
     async def _try_previous(self, command: Command | None, delivered: Mapping[str, frozenset[After]]) -> list[str]:
-        """Try a command that has failed with the previous versions; return what has become of them."""
-        known = self.tools.state_file.notes.deliveries
-        suspects = [identity for identity in delivered if not known[identity].blameless]
-        newer = {identity: parts for identity in suspects if (parts := await go_back(identity, self.tools))}
-        if not newer:
+        """Retry a failed command with the previous versions, and return a message if the rollback stays in place."""
+        deployments = self.tools.state_file.notes.deliveries
+        suspects = [identity for identity in delivered if not deployments[identity].blameless]
+        rolled_back: dict[str, Parts] = {}
+        for identity in suspects:
+            replaced_parts = await go_back(identity, self.tools)
+            if replaced_parts:
+                rolled_back[identity] = replaced_parts
+        if not rolled_back:
             return []
-        if await self._try(command, {identity: delivered[identity] for identity in newer}):
-            for identity, parts in newer.items():
+        if await self._try(command, {identity: delivered[identity] for identity in rolled_back}):
+            for identity, parts in rolled_back.items():
                 await go_forward(identity, parts, self.tools)
-            deliveries = self.tools.state_file.notes.deliveries
-            await self._note({identity: attrs.evolve(deliveries[identity], blameless=True) for identity in newer})
+            deployments = self.tools.state_file.notes.deliveries
+            await self._note(
+                {identity: attrs.evolve(deployments[identity], blameless=True) for identity in rolled_back}
+            )
             return []
         with reported(self.troubles):
-            for identity, parts in newer.items():
+            for identity, parts in rolled_back.items():
                 await give_up(identity, parts, self.tools)
-        return [f"rolled back to the previous version: {', '.join(newer)}"]
+        return [f"rolled back to the previous version: {', '.join(rolled_back)}"]
 
     @property
     def _own(self) -> Mapping[str, str]:
-        return {identity: one.post_cmd_run for identity, one in self.tools.config.wanted.items()}
+        return {identity: configured.post_cmd_run for identity, configured in self.tools.config.wanted.items()}
 
     async def _note(self, deliveries: Mapping[str, Delivery | None]) -> None:
-        await self.tools.state_file.change(lambda notes: notes.with_deliveries(deliveries), self.troubles)
+        await self.tools.state_file.change(lambda state: state.with_deliveries(deliveries), self.troubles)
 
     def _command(self, text: str, timeout: float) -> Command | None:
         if not (self.common.cmd_enabled and text.strip()):
@@ -152,12 +167,13 @@ class CommandHooks:
 
 
 async def why_unfit(previous: str, entry: KnownCertificate, tools: Tools) -> str:
-    """Return why a host can't use a previous certificate (PEM) until the new one is tried again; empty if it can."""
+    """Return why a previous version can't be used until the new version is retried; empty if it can."""
     try:
-        ends = describe(previous).not_after
+        expires_at = describe(previous).not_after
     except ValueError:
         return "can't be read"
-    if (ends - max(filter(None, (tools.clock.now(), tools.manager.date)))).total_seconds() <= GIVEN_UP_FOR:
+    latest_now = max(filter(None, (tools.clock.now(), tools.manager.date)))
+    if (expires_at - latest_now).total_seconds() <= GIVEN_UP_FOR:
         return "has expired, or will expire before the new version is retried"
     revoked = None
     with suppress(ManagerUnavailable):
@@ -166,26 +182,28 @@ async def why_unfit(previous: str, entry: KnownCertificate, tools: Tools) -> str
 
 
 async def go_back(identity: str, tools: Tools) -> Parts | None:
-    """Install the previous version, and return the one that was installed until now; None if nothing has changed.
+    """Install the previous version, and return the version that it replaces; None if nothing was changed.
 
-    That needs `rollback`, and a previous version that will be good until the new one is tried again.
+    A rollback needs the `rollback` setting, and a previous version that stays usable until the new one is retried.
     """
-    wanted, entry = tools.config.wanted.get(identity), tools.state_file.record.get(identity)
+    configured = tools.config.wanted.get(identity)
+    entry = tools.state_file.record.get(identity)
     files = tools.files(identity)
-    if wanted is None or not wanted.rollback or entry is None:
+    if configured is None or not configured.rollback or entry is None:
         return None
     try:
-        present = await trio.to_thread.run_sync(files.installed)
+        current = await trio.to_thread.run_sync(files.installed)
         previous = await trio.to_thread.run_sync(files.previous)
-        differs = previous and fingerprint(previous) != fingerprint(present.certificate)
-        if differs and (why := await why_unfit(previous, entry, tools)):
+        differs = previous and fingerprint(previous) != fingerprint(current.certificate)
+        unusable_reason = await why_unfit(previous, entry, tools) if differs else ""
+        if unusable_reason:
             _log.warning(
                 "post_cmd_run failed, but the certificate was not rolled back, because the previous version "
-                f"{why}. The new certificate stays installed: check the command's output in this log",
+                f"{unusable_reason}. The new certificate stays installed: check the command's output in this log",
                 certificate=identity,
             )
             return None
-        return present if await trio.to_thread.run_sync(roll_back, files.paths) else None
+        return current if await trio.to_thread.run_sync(roll_back, files.paths) else None
     except InstallRefused as error:
         _log.error(
             "rollback to the previous certificate failed after post_cmd_run failed: fix the cause shown in "
@@ -197,7 +215,7 @@ async def go_back(identity: str, tools: Tools) -> Parts | None:
 
 
 async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
-    """Install the newer version again, as it is not to blame. If that fails, the next run fetches it."""
+    """Reinstall the newer version, which did not cause the failure. If that fails, the next run fetches it."""
     try:
         await trio.to_thread.run_sync(partial(tools.files(identity).install, newer, tools.clock.now(), bundle=False))
     except InstallRefused as error:
@@ -210,11 +228,12 @@ async def go_forward(identity: str, newer: Parts, tools: Tools) -> None:
 
 
 async def give_up(identity: str, newer: Parts, tools: Tools) -> None:
-    """Stay with the previous version, and note that the newer one is to blame. Raises OSError."""
-    # Not from the record: if the agent died after the installation, it does not know this version yet.
-    given_up = fingerprint(newer.certificate)
-    present = fingerprint((await trio.to_thread.run_sync(tools.files(identity).installed)).certificate)
-    if present == given_up:  # only other files had changed
+    """Record that the previous version stays, because the newer version made the command fail. Raises OSError."""
+    # Not from the state file, which lacks this version if the agent died right after installing it.
+    rejected_fingerprint = fingerprint(newer.certificate)
+    installed = await trio.to_thread.run_sync(tools.files(identity).installed)
+    installed_fingerprint = fingerprint(installed.certificate)
+    if installed_fingerprint == rejected_fingerprint:  # only other files had changed
         return
     _log.warning(
         "rolled back to the previous version of the certificate, because post_cmd_run failed with the "
@@ -224,11 +243,16 @@ async def give_up(identity: str, newer: Parts, tools: Tools) -> None:
     )
     tools.metrics.rollbacks.inc()
     times = {"issued_at": 0, "installed_at": tools.now, "given_up_at": tools.now}
-    await tools.state_file.amend(identity, fingerprint=present, given_up=given_up, files=(), **times)
+    await tools.state_file.amend(
+        identity, fingerprint=installed_fingerprint, given_up=rejected_fingerprint, files=(), **times
+    )
 
 
 async def can_revoke_later(identity: str, tools: Tools) -> bool:
-    """Note that the installed version is to be revoked once the next one has proved itself, if the server can."""
+    """Mark the installed version for revocation once its successor is verified. Return whether that worked.
+
+    Returns False if no version is installed, or if the server does not support a later revocation.
+    """
     entry = tools.state_file.record.get(identity)
     if entry is None or not entry.fingerprint or await tools.manager.has_revoked(entry, entry.fingerprint) is None:
         return False
@@ -237,26 +261,30 @@ async def can_revoke_later(identity: str, tools: Tools) -> bool:
 
 
 async def revoke_replaced(tools: Tools, shown: Collection[str]) -> list[str]:
-    """Have revoked what was kept until now, where another version is installed and served.
+    """Perform the deferred revocations of certificates whose new version is installed and served.
 
-    Of those in `shown`, a service on this host still shows an earlier version.
-
-    Return what went wrong. Raises OSError.
+    `still_served` has the identities for which a service on this host still presents an earlier version. Returns the
+    errors. Raises OSError.
     """
     problems: list[str] = []
-    manager, state_file = tools.manager, tools.state_file
-    for identity, entry in state_file.record.items() if tools.config.common.revoke_on_update else ():
-        delivery = state_file.notes.deliveries.get(identity)
-        if entry.fingerprint == entry.doomed or not entry.doomed or (delivery and not delivery.served):
+    server_client = tools.manager
+    state_file = tools.state_file
+    if not tools.config.common.revoke_on_update:
+        return problems
+    for identity, entry in state_file.record.items():
+        deployment = state_file.notes.deliveries.get(identity)
+        if entry.fingerprint == entry.doomed or not entry.doomed or (deployment and not deployment.served):
             continue
         if identity in shown or _is_on_its_way(identity, entry, tools):
             continue
         try:
-            if (await manager.listed_on(entry, old=True)).keys() - {this_host()}:
+            if (await server_client.listed_on(entry, old=True)).keys() - {this_host()}:
                 continue
-            present = (await manager.fetch(entry)).certificate
-            if present.fingerprint == entry.fingerprint:  # otherwise that would be revoked, too
-                await manager.update(params_of(present, csr=present.csr, revoke=True))
+            server_certificate = (await server_client.fetch(entry)).certificate
+            if (
+                server_certificate.fingerprint == entry.fingerprint
+            ):  # otherwise the installed version would be revoked too
+                await server_client.update(params_of(server_certificate, csr=server_certificate.csr, revoke=True))
                 await state_file.amend(identity, doomed="")
         except AcmeManagerError as error:
             problems.append(f"{identity}: the old certificate is not revoked yet: {error}")
@@ -265,7 +293,11 @@ async def revoke_replaced(tools: Tools, shown: Collection[str]) -> list[str]:
 
 def _is_on_its_way(identity: str, entry: KnownCertificate, tools: Tools) -> bool:
     """Return whether a destination, or another host with this folder, may still have an earlier version."""
-    wanted, notes = tools.config.wanted.get(identity), tools.state_file.notes
-    found = [notes.handover(name, identity) for name in (wanted.destinations if wanted else ())]
-    others = (identity in one["commands"] for one in notes.others.values() if one.get("next_by", 0.0) > tools.now)
-    return any(others) or not all(one.stage is Stage.SERVED and one.version == entry.fingerprint for one in found)
+    configured = tools.config.wanted.get(identity)
+    state = tools.state_file.notes
+    destinations = configured.destinations if configured else ()
+    deliveries = [state.handover(name, identity) for name in destinations]
+    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > tools.now)
+    if any(identity in section["commands"] for section in active_hosts):
+        return True
+    return not all(delivery.stage is Stage.SERVED and delivery.version == entry.fingerprint for delivery in deliveries)

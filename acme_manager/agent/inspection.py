@@ -1,6 +1,6 @@
-"""What a plan is based on, besides the server's list: this host's files, and answers about steps of the draft.
+"""Gathers the plan's inputs besides the server's list: this host's files, and safety checks for drafted steps.
 
-What is not async blocks.
+The synchronous functions in this module block.
 """
 
 from __future__ import annotations
@@ -47,80 +47,102 @@ def survey(
     configurations: Mapping[str, ListedCertificates],
     environ: Mapping[str, str],
 ) -> Situation:
-    """Return the situation with what the files of this host say. `configurations` use the folder, `own` is ours."""
-    before, folder = configurations.get(own, ListedCertificates()), situation.config.common.certificate_dir
+    """Return the plan input with the state of this host's files, and of other configurations in the same folder."""
+    own_listing = configurations.get(own, ListedCertificates())
+    folder = situation.config.common.certificate_dir
     return replace(
         situation,
         disk=on_disk(situation),
-        unclear=_unclear(loaded, before),
-        listed=before.certificates,
+        unclear=_unclear(loaded, own_listing),
+        listed=own_listing.certificates,
         kept=kept_by_containers(folder) if folder is not None else {},
         neighbours=_neighbours_of(own, folder, configurations, environ) if folder is not None else (),
     )
 
 
 async def with_answers(situation: Situation, tools: Tools, verifier: Verifier) -> Situation:
-    """Return the situation with what speaks against steps of the draft: a request or a search for each is enough."""
-    elsewhere, unfit, steps = dict[str, Mapping[str, str] | Unknown](), dict[str, str](), draft(situation)
+    """Return the plan input with the facts that may rule out drafted steps: other hosts, rollbacks, files in use.
+
+    Only the affected certificates are checked, each with one request or search.
+    """
+    other_hosts = dict[str, Mapping[str, str] | Unknown]()
+    unusable_reasons = dict[str, str]()
+    steps = draft(situation)
     for step in steps:
         if step.present is not None and may_harm_others(step):
             try:
-                elsewhere[step.identity] = await listed_elsewhere(tools.manager, step.present)
+                other_hosts[step.identity] = await listed_elsewhere(tools.manager, step.present)
             except (ManagerUnavailable, ManagerRefused) as error:
-                elsewhere[step.identity] = Unknown(str(error))
+                other_hosts[step.identity] = Unknown(str(error))
         if is_given_up(situation, step):
             installed = (await trio.to_thread.run_sync(tools.files(step.identity).installed)).certificate
-            unfit[step.identity] = await why_unfit(installed, situation.record[step.identity], tools)
-    going = [step.identity for step in steps if step.action in {StepKind.DELETE, StepKind.REMOVE}]
+            unusable_reasons[step.identity] = await why_unfit(installed, situation.record[step.identity], tools)
+    to_delete = [step.identity for step in steps if step.action in {StepKind.DELETE, StepKind.REMOVE}]
     common = situation.config.common
-    used = dict(await verifier.users(common, going))
-    for one in going if common.certificate_dir else ():
-        if settings := await trio.to_thread.run_sync(place_of, paths_of(common, one).every()):
-            used[one] = f"{settings} still refers to its files: configure that service to use another certificate"
-    for identity in going:
+    in_use = dict(await verifier.users(common, to_delete))
+    with_files = to_delete if common.certificate_dir else []
+    for identity in with_files:
+        location = await trio.to_thread.run_sync(place_of, paths_of(common, identity).every())
+        if location:
+            in_use[identity] = (
+                f"{location} still refers to its files: configure that service to use another certificate"
+            )
+    for identity in to_delete:
         with isolated(OptionalTask.VERIFICATION, tools.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             destination = await _destination_with(identity, tools)
             if destination:
-                used[identity] = (
+                in_use[identity] = (
                     f"the destination {destination} still serves it: deliver another certificate there, or remove the "
                     "destination from 'destinations'"
                 )
         if outcome.failure:
-            used[identity] = f"a destination may still use the certificate ({outcome.failure})"
-    return replace(situation, elsewhere=elsewhere, unfit=unfit, in_use=used)
+            in_use[identity] = f"a destination may still use the certificate ({outcome.failure})"
+    return replace(situation, elsewhere=other_hosts, unfit=unusable_reasons, in_use=in_use)
 
 
 async def _destination_with(identity: str, tools: Tools) -> str:
-    """Return a destination that has got a certificate from here, and still shows it; empty if none does."""
-    notes, common = tools.state_file.notes, tools.config.common
-    for one in tools.config.destinations.values():
-        if one.check and notes.handover(one.name, identity).has:
+    """Return the name of a destination that got this certificate from the agent and still serves it, or empty."""
+    state = tools.state_file.notes
+    common = tools.config.common
+    for destination in tools.config.destinations.values():
+        if destination.check and state.handover(destination.name, identity).has:
             with suppress(OSError, ValueError):
                 installed = await trio.to_thread.run_sync(paths_of(common, identity).certificate.read_text)
-                name = notes.certificates[identity].domain
-                if (await probe(parse_check(one.check), installed, name=name, patience=0, now=tools.server_time)).ok:
-                    return one.name
+                name = state.certificates[identity].domain
+                if (
+                    await probe(parse_check(destination.check), installed, name=name, patience=0, now=tools.server_time)
+                ).ok:
+                    return destination.name
     return ""
 
 
 def own_path(flags: ClientFlags) -> str:
-    """Return the name of our configuration in the record: its path, with links as they are, since they may change."""
+    """Return the configuration's key in the state file: its absolute path.
+
+    Links may change, so they are not resolved.
+    """
     return os.path.abspath(flags.config_path)  # noqa: PTH100
 
 
 def on_disk(situation: Situation) -> dict[str, OnDisk]:
-    """Return the state of the files of all certificates that this agent looks after, or has looked after."""
-    config, server = situation.config, situation.server
+    """Return the state of the files of all certificates that this agent manages, or has managed."""
+    config = situation.config
+    server = situation.server
     if config.common.certificate_dir is None:
         return {}
-    known = {} if isinstance(server, Unknown) else server
-    elsewhere = {one.identity for one in config.certificates if one.device_key}
-    looked_for = dict.fromkeys([*config.wanted, *(known if situation.pull else ()), *situation.record])
-    return {one: observe(config.common, situation.subject(one)) for one in looked_for if one not in elsewhere}
+    on_server = {} if isinstance(server, Unknown) else server
+    pulled = on_server if situation.pull else ()
+    on_devices = {configured.identity for configured in config.certificates if configured.device_key}
+    identities = dict.fromkeys([*config.wanted, *pulled, *situation.record])
+    return {
+        identity: observe(config.common, situation.subject(identity))
+        for identity in identities
+        if identity not in on_devices
+    }
 
 
 def _unclear(loaded: Loaded, before: ListedCertificates) -> str:
-    """Return why something may be missing from a configuration; empty if nothing is."""
+    """Return why entries may be missing from a configuration; empty if it appears complete."""
     if loaded.invalid:
         return "the configuration file is invalid"
     if loaded.unknown:
@@ -133,19 +155,22 @@ def _unclear(loaded: Loaded, before: ListedCertificates) -> str:
 def _neighbours_of(
     own: str, folder: Path, configurations: Mapping[str, ListedCertificates], environ: Mapping[str, str]
 ) -> list[Neighbour]:
-    """Return the other configurations that the record of `folder` knows, those that still use it first.
+    """Return the other configurations in the state file of `folder`, starting with those that still use the folder.
 
-    Two with one folder are a mistake, but one that must not cost either of them a certificate.
+    Two configurations with one folder are a mistake, but neither may lose a certificate because of it.
     """
-    ours, found = configurations.get(own, ListedCertificates()).certificates, []
-    for name, listing in configurations.items():
-        if name == own or _are_one(Path(name), Path(own)):
+    own_identities = configurations.get(own, ListedCertificates()).certificates
+    other_configs = []
+    for path, listing in configurations.items():
+        if path == own or _are_one(Path(path), Path(own)):
             continue
-        state, still = _use_of(Path(name), listing.host, folder, environ)
-        # What it has left behind is ours if we have listed it, too.
-        listed = listing.certificates - (frozenset() if state is NeighbourState.PRESENT else ours - frozenset(still))
-        found.append(Neighbour(path=name, state=state, listed=listed))
-    return sorted(found, key=lambda one: one.state.value)
+        state, still_configured = _use_of(Path(path), listing.host, folder, environ)
+        identities = listing.certificates
+        if state is not NeighbourState.PRESENT:
+            # A certificate that the other configuration has left behind belongs to this one, if this one lists it too.
+            identities = identities - (own_identities - frozenset(still_configured))
+        other_configs.append(Neighbour(path=path, state=state, listed=identities))
+    return sorted(other_configs, key=lambda other_config: other_config.state.value)
 
 
 def _are_one(path: Path, own: Path) -> bool:
@@ -155,7 +180,7 @@ def _are_one(path: Path, own: Path) -> bool:
 
 
 def _use_of(path: Path, host: str, folder: Path, environ: Mapping[str, str]) -> tuple[NeighbourState, Collection[str]]:
-    """Return whether a configuration still uses the folder, and if not, what it lists now."""
+    """Return whether a configuration still uses the folder and, if it has moved, the identities that it lists now."""
     try:
         path.stat()
         config = load_client(path, environ).config
@@ -164,7 +189,7 @@ def _use_of(path: Path, host: str, folder: Path, environ: Mapping[str, str]) -> 
         return (NeighbourState.GONE if host == this_host() else NeighbourState.PRESENT), ()
     except (OSError, ConfigInvalid):
         return NeighbourState.PRESENT, ()
-    its = config.common.certificate_dir
-    if its is not None and its.resolve() == folder.resolve():
+    other_folder = config.common.certificate_dir
+    if other_folder is not None and other_folder.resolve() == folder.resolve():
         return NeighbourState.PRESENT, ()
     return NeighbourState.MOVED, config.wanted

@@ -33,20 +33,21 @@ from acme_manager.plugin_runner import PluginMetrics
 from acme_manager.storage.metrics import StorageMetrics
 from acme_manager.util.sockets import open_listeners
 
-FULL, PULL = 1, 2
+FULL = 1
+PULL = 2
 _DAY = 86400.0
 _CERTIFICATE = ("issuer", "name", "domain")
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """Whether a certificate is where it should be: `shown` is missing while nobody can see that, and `unseen` 1."""
+    """A pair of gauges for whether certificates are served. While `unverified` is 1, the `served` series is absent."""
 
     shown: Gauge
     unseen: Gauge
-    told: dict[tuple[str, ...], bool] = {}  # of which certificates, and whether since others were forgotten
+    told: dict[tuple[str, ...], bool] = {}  # whether each series was set since `remove_stale_series`
 
     def tell(self, *labels: str, unseen: bool, ok: bool) -> None:
-        """Set both for a certificate."""
+        """Set both gauges for one certificate."""
         self.told[labels] = True
         self.unseen.labels(*labels).set(unseen)
         if unseen:
@@ -55,10 +56,10 @@ class Seen(msgspec.Struct, frozen=True):
             self.shown.labels(*labels).set(ok)
 
     def forget_others(self) -> None:
-        """Forget those that nobody has told of since the last call: they are no longer configured."""
-        for labels, again in tuple(self.told.items()):
+        """Remove the series that were not set since the last call: their certificates are no longer configured."""
+        for labels, is_fresh in tuple(self.told.items()):
             self.told[labels] = False
-            if not again:
+            if not is_fresh:
                 del self.told[labels]
                 self.unseen.remove(*labels)
                 self.shown.remove(*labels)
@@ -74,9 +75,9 @@ class ClientMetrics:
         def gauge(name: str, help: str, *labels: str) -> Gauge:
             return Gauge(f"{PREFIX}_{name}", help, labels, registry=registry)
 
-        def seen(name: str, shown: str, unseen: str, *labels: str) -> Seen:
+        def served_gauges(name: str, served_help: str, unverified_help: str, *labels: str) -> Seen:
             labels = (*labels, *_CERTIFICATE)
-            return Seen(gauge(name, shown, *labels), gauge(f"{name}_unseen", unseen, *labels))
+            return Seen(gauge(name, served_help, *labels), gauge(f"{name}_unseen", unverified_help, *labels))
 
         self.created = counter("local_certificate_created_total", "Certificates that the agent requested for this host")
         self.deleted = counter("local_certificate_deleted_total", "Certificates that the agent deleted")
@@ -145,13 +146,13 @@ class ClientMetrics:
             "Certificates that were removed from the configuration, but that the agent has not deleted yet, for "
             "example because of -client.max-deletions; `acme-manager-client status` shows why",
         )
-        self.served = seen(
+        self.served = served_gauges(
             "local_certificate_served",
             "1 if services were verified to serve the installed certificate, 0 if not; absent if verification was "
             "not possible",
             "1 if the agent could not verify which certificate is served",
         )
-        self.destinations = seen(
+        self.destinations = served_gauges(
             "destination_served",
             "1 if the destination was verified to have the certificate, 0 if not; absent if verification was not "
             "possible",
@@ -165,34 +166,39 @@ class ClientMetrics:
         registry.register(self.listed)
 
     def operation(self, issuer: str, operation: str) -> None:
-        """Count a creation or deletion."""
-        (self.created if operation == "created" else self.deleted).inc()
+        """Count the creation or deletion of a certificate."""
+        counter = self.created if operation == "created" else self.deleted
+        counter.inc()
         self.operations.labels(issuer, operation).inc()
 
     def command(self, program: str, *, succeeded: bool) -> None:
-        """Count a command run."""
-        (self.commands_ok if succeeded else self.commands_failed).inc()
+        """Count a run of `pre_cmd_run` or `post_cmd_run`."""
+        counter = self.commands_ok if succeeded else self.commands_failed
+        counter.inc()
         self.commands.labels(program, "success" if succeeded else "failed").inc()
 
 
 class _Listed(Collector):
-    """What is known of certificates while the server lists them. Users can add labels, so series differ in theirs."""
+    """Exports the expiry and metadata mismatches of the certificates that the server lists.
+
+    Users can add labels to certificates, so the series have different sets of labels.
+    """
 
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
         self.certificates: Mapping[str, Certificate] = {}
-        self.differ: dict[str, bool] = {}  # of those that have arrived
+        self.differ: dict[str, bool] = {}  # by identity, for the certificates that were fetched
 
     @override
     def collect(self) -> Iterator[Metric]:
         family = GaugeMetricFamily(f"{PREFIX}_certificate_expiry", "Days until a certificate expires, with its labels")
-        what = "1 if the content of the certificate does not match the server's metadata"
-        mismatch = GaugeMetricFamily(f"{PREFIX}_local_certificate_metadata_mismatch", what, labels=_CERTIFICATE)
+        help_text = "1 if the content of the certificate does not match the server's metadata"
+        mismatch = GaugeMetricFamily(f"{PREFIX}_local_certificate_metadata_mismatch", help_text, labels=_CERTIFICATE)
         for identity, certificate in self.certificates.items():
             if identity in self.differ:
                 mismatch.add_metric((certificate.issuer, certificate.name, certificate.domain), self.differ[identity])
             try:
-                left = parse_time(certificate.expires) - self._now()
+                remaining = parse_time(certificate.expires) - self._now()
             except ValueError:
                 continue
             labels = {
@@ -205,7 +211,7 @@ class _Listed(Collector):
                 "encryption": certificate.encryption,
                 "serial": certificate.serial,
             }
-            family.add_sample(family.name, labels, float(int(left.total_seconds() / _DAY)))
+            family.add_sample(family.name, labels, float(int(remaining.total_seconds() / _DAY)))
         yield family
         yield mismatch
 
@@ -214,15 +220,15 @@ _log = structlog.get_logger(__name__)
 
 _LARGEST_HEAD = 16 * 1024
 _CHUNK = 16 * 1024
-_MOST = 50  # connections: whoever leaves theirs open must not take the files that certificates need
-_AGAIN = 240.0  # seconds: less than between two runs, each of which reports what was logged since the last one
+_MOST = 50  # idle clients must not use up the file descriptors that certificates need
+_AGAIN = 240.0  # shorter than the run interval, as each run only reports newly logged errors
 _TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 async def serve_metrics(flags: ClientFlags, registry: CollectorRegistry, in_flight: Gauge) -> None:
-    """Serve until cancelled, and count the requests being served.
+    """Serve /metrics until cancelled, and count the requests in progress.
 
-    While that is impossible, as the address is in use, certificates must still be installed: so it is tried again.
+    A failure to listen, such as an address in use, must not stop the installation of certificates, so it is retried.
     """
     if not flags.listen_address:
         return
@@ -260,17 +266,18 @@ def _tls(flags: ClientFlags) -> ssl.SSLContext | None:
 
 @attrs.frozen(kw_only=True)
 class _Server:
-    """Answers requests."""
+    """A minimal HTTP/1.1 server for /metrics."""
 
     registry: CollectorRegistry
     in_flight: Gauge
     tls: ssl.SSLContext | None
     flags: ClientFlags
-    open: list[trio.abc.Stream] = attrs.field(factory=list, init=False)  # connections, the oldest first
+    open: list[trio.abc.Stream] = attrs.field(factory=list, init=False)  # the oldest first
 
     async def serve(self, connection: trio.abc.Stream) -> None:
-        """Serve one connection until either side ends it, or there are too many newer ones."""
-        self.open.append(stream := connection)
+        """Serve one connection until either side closes it, or there are too many newer connections."""
+        stream = connection
+        self.open.append(connection)
         if self.tls:
             with suppress(OSError):  # the certificate may have been renewed
                 load_certificate_and_key(self.tls, self.flags.tls_cert_file, self.flags.tls_key_file)
@@ -281,7 +288,7 @@ class _Server:
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
                 await self._converse(stream)
         finally:
-            self.open[:] = (one for one in self.open if one is not connection)
+            self.open[:] = (other for other in self.open if other is not connection)
             await trio.aclose_forcefully(stream)
 
     async def _converse(self, stream: trio.abc.Stream) -> None:
@@ -314,7 +321,7 @@ class _Server:
             return 404, b"not found, only /metrics is served\n"
         try:
             return 200, generate_latest(self.registry)
-        except Exception as error:  # noqa: BLE001 certificates must be looked after, whatever is wrong with a metric
+        except Exception as error:  # noqa: BLE001 a broken metric must not stop the agent's main job
             _log.error(
                 "generating the response for /metrics failed; certificates are not affected. If this repeats, report "
                 "it as a bug",
@@ -324,7 +331,7 @@ class _Server:
 
 
 async def _request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request | None:
-    """Wait for a request, and skip its body. Returns None if there is none."""
+    """Wait for a request, and skip its body. Return None if the connection is closed first."""
     request = None
     while True:
         event = http.next_event()
@@ -341,5 +348,5 @@ def _response(http: h11.Connection, status: int, body: bytes, *, only_head: bool
     if http.their_state is h11.ERROR:
         headers.append(("connection", "close"))
     head = h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
-    parts = [http.send(one) for one in (head, h11.Data(data=b"" if only_head else body), h11.EndOfMessage())]
+    parts = [http.send(event) for event in (head, h11.Data(data=b"" if only_head else body), h11.EndOfMessage())]
     return b"".join(part for part in parts if part)

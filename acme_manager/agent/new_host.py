@@ -1,4 +1,4 @@
-"""What `setup` needs of the agent on a new host: the server's answer to its code, and whether a service has changed."""
+"""The agent's functions that `setup` needs on a new host: redeeming an enrollment token, and probing a service."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ __all__ = ["HostCode", "is_served", "use_code"]
 async def use_code(
     url: str, tls: ClientFlags, code: str, token: str = "", folder: Path | None = None, *, for_good: bool, trouble: str
 ) -> HostCode:
-    """Return what a code is for. `for_good`: this host uses it, or says which `trouble` is in the way.
+    """Return what an enrollment token grants. With `redeem`, this host uses it up, or reports `setup_error`.
 
-    `token` is what an administrator has given this host before, whose agent has certificates in `folder`. Raises what
-    the server says against the code, and NotAuthenticated if it refuses the token.
+    `token` is an API token that this host already has, and `folder` is where its agent keeps certificates. Raises the
+    server's error if it refuses the enrollment token, and NotAuthenticated if it refuses the API token.
     """
     tokens = RenewedToken().tokens(folder, token) if token else ()
-    way = access_for_code(f"{url}/api/v1", tls, tokens, os.environ)
-    async with open_manager(way, CommonSection()) as manager:
+    access = access_for_code(f"{url}/api/v1", tls, tokens, os.environ)
+    async with open_manager(access, CommonSection()) as server_client:
         try:
-            return await manager.use_code(code, this_host() if for_good else "", trouble)
+            return await server_client.use_code(code, this_host() if for_good else "", trouble)
         except ManagerRefused as error:
             if error.status != httpx.codes.UNAUTHORIZED:
                 raise
@@ -38,5 +38,5 @@ async def use_code(
 
 
 async def is_served(check: str, certificate: str, name: str) -> bool:
-    """Return whether a service shows a certificate (PEM). `check` is as in `client-config.yml`."""
+    """Return whether a service presents a certificate (PEM). `check` is as in `client-config.yml`."""
     return not (await probe(parse_check(check), certificate, name=name)).wrong

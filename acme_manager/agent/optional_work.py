@@ -37,7 +37,8 @@ class Outcome:
 def isolated(task: OptionalTask, metrics: ClientMetrics, timeout_seconds: float) -> Iterator[Outcome]:
     """Run a block of optional work. An error or a timeout ends only the block, and is logged and counted.
 
-    Blocking calls in the block must use `structure.in_folder`, because the timeout can't interrupt other threads.
+    Blocking calls in the block must run in a thread that can be abandoned (see `util.concurrency`), because the timeout
+    can't interrupt other threads.
     """
     outcome = Outcome()
     try:

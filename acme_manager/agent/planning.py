@@ -1,7 +1,7 @@
-"""The planner: steps from the configuration, the server's list and the files on disk. Pure: it changes nothing.
+"""Plans the steps of a run from the configuration, the server's list and the files on disk. Has no side effects.
 
-Anything uncertain (a server that does not answer, a file that can't be read) leads to `KEEP`. Only what this agent
-created, according to its record, is ever planned for deletion.
+Anything uncertain (a server that does not respond, a file that can't be read) leads to `KEEP`. Only certificates that
+this agent created, according to its state file, are ever planned for deletion.
 """
 
 from __future__ import annotations
@@ -35,59 +35,59 @@ from acme_manager.domain.request import listed
 
 
 class StepKind(enum.StrEnum):
-    """What a step does."""
+    """The action that a planned step performs on a certificate."""
 
     KEEP = "keep"
     CREATE = "create"  # create a certificate on the server, then install its files
-    REMAKE = "remake"  # reissue it on the server, because it must differ or the key is lost, then install its files
+    REMAKE = "remake"  # reissue on the server, because settings changed or the key is lost, then install the files
     CHANGE = "change"  # update renewal_days or labels on the server
     FETCH = "fetch"  # fetch the server's version, then install its files
     RESTORE = "restore"  # restore the key from the backup, then install the files
-    REPAIR = "repair"  # reinstall what is on disk
-    SCHEDULE = "schedule"  # record when to delete it
+    REPAIR = "repair"  # reinstall the version that is on disk
+    SCHEDULE = "schedule"  # record when to delete the certificate
     DELETE = "delete"  # delete the certificate on the server, then its files
     REMOVE = "remove"  # delete the files of a certificate that the server no longer has
 
 
 class PlannedStep(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing to do, and why. With `new_key`, an existing key is not used.
+    """One action on one certificate, and its reason. With `new_key`, an existing key is not reused.
 
-    `blocked` is for `KEEP`: the certificate is not as it should be, but the agent must not change that by itself.
-    With `held`, that is a deletion which may be a mistake.
+    `blocked` is for `KEEP`: the certificate needs a change that the agent must not make automatically. With `held`,
+    that change is a deletion which may be a mistake.
 
-    `final` steps can't be undone. They wait until the configuration has settled.
+    `final` steps can't be undone. They wait until the configuration file has stopped changing.
     """
 
     action: StepKind
     identity: str
     reason: str
     wanted: WantedCertificate | None = None
-    present: Certificate | None = None  # as the server has it
+    present: Certificate | None = None
     new_key: bool = False
     blocked: bool = False
     held: bool = False
     final: bool = False
     at: float = 0.0  # Unix time, for SCHEDULE
-    replaced_by: str = ""  # for a certificate that is held: what the configuration lists in its place
-    spared: str = ""  # for REMAKE: why the old certificate is not revoked, whatever `revoke_on_update` says
-    refused_csr: str = ""  # with `new_key`: a request whose key the server or the CA has just refused
+    replaced_by: str = ""  # for a held deletion: the identity that the configuration lists in the certificate's place
+    spared: str = ""  # for REISSUE: why the old certificate is not revoked, despite `revoke_on_update`
+    refused_csr: str = ""  # with `new_key`: a CSR whose key the server or the CA has just refused
 
     def __str__(self) -> str:
         return f"{self.action} {self.identity}: {self.reason}"
 
     def blocked_by(self, reason: str) -> PlannedStep:
-        """Return the step in its place if the agent must not change the certificate by itself."""
+        """Return a blocked `KEEP` step to replace this step, which the agent must not apply automatically."""
         return Subject(identity=self.identity, wanted=self.wanted, present=self.present).blocked(reason)
 
 
 class Unknown(msgspec.Struct, frozen=True):
-    """The server could not be asked."""
+    """Stands in for data that could not be fetched from the server."""
 
     why: str
 
 
 class FileState(enum.StrEnum):
-    """The state of a file."""
+    """Whether a file exists and can be read."""
 
     MISSING = "missing"
     UNREADABLE = "unreadable"
@@ -101,18 +101,18 @@ class OnDisk(msgspec.Struct, frozen=True, kw_only=True):
     key: FileState = FileState.MISSING
     chain: FileState = FileState.MISSING
     fingerprint: str = ""  # of the certificate file
-    key_fits: bool = False  # the certificate was issued for this key; if it is missing, the server's
+    key_fits: bool = False  # the key matches the installed certificate or, if that file is missing, the server's
     key_type: str = ""  # as in the configuration, in lower case
     awaited: bool = False  # a pending key matches the certificate that the server now has
     renewed: bool = False  # the server has another version for the same key and names
-    unrecorded: bool = False  # requested with a key of this host, by the Go original or by a run that was interrupted
+    unrecorded: bool = False  # requested with this host's key, by the Go original or by an interrupted run
     formats: frozenset[Format] = frozenset()  # that exist and belong to the installed version
-    untidy: str = ""  # what is wrong with the mode, owner or group; empty: nothing
+    untidy: str = ""  # a wrong mode, owner or group; empty: none
     trouble: str = ""  # why a file is unreadable
 
     @property
     def unreadable(self) -> bool:
-        """Whether that is so."""
+        """Whether the certificate, key or chain file can't be read."""
         return FileState.UNREADABLE in {self.certificate, self.key, self.chain}
 
 
@@ -120,48 +120,50 @@ NOTHING = OnDisk()
 
 
 class Subject(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known about one certificate."""
+    """One certificate's configuration, server version, state file entry and installed files."""
 
     identity: str
-    wanted: WantedCertificate | None = None  # as the configuration has it
-    present: Certificate | None = None  # as the server has it
-    entry: KnownCertificate | None = None  # in our record
+    wanted: WantedCertificate | None = None
+    present: Certificate | None = None
+    entry: KnownCertificate | None = None  # in the state file
     disk: OnDisk = NOTHING
 
     def step(self, action: StepKind, reason: str, **more: Any) -> PlannedStep:
-        """Return a step for it."""
-        wanted, present = self.wanted, self.present
-        return PlannedStep(action=action, identity=self.identity, reason=reason, wanted=wanted, present=present, **more)
+        """Return a planned step for this certificate."""
+        return PlannedStep(
+            action=action, identity=self.identity, reason=reason, wanted=self.wanted, present=self.present, **more
+        )
 
     def keep(self, reason: str, **more: Any) -> PlannedStep:
-        """Return the step if it needs no change."""
+        """Return a step that leaves this certificate unchanged."""
         return self.step(StepKind.KEEP, reason, **more)
 
     def blocked(self, reason: str) -> PlannedStep:
-        """Return the step if the agent must not change it by itself."""
+        """Return a step for a change to this certificate that the agent must not make automatically."""
         return self.keep(reason, blocked=True)
 
 
 class NeighbourState(enum.Enum):
-    """What is known about another configuration that has listed certificates in our folder."""
+    """The status of another configuration file that has listed certificates in the same `certificate_dir`."""
 
-    PRESENT = enum.auto()  # it still uses the folder
-    MOVED = enum.auto()  # it has a folder of its own now
-    GONE = enum.auto()  # its file does not exist any more
+    PRESENT = enum.auto()  # still uses the folder
+    MOVED = enum.auto()  # now uses a different folder
+    GONE = enum.auto()  # the file no longer exists
 
 
 class Neighbour(msgspec.Struct, frozen=True, kw_only=True):
-    """Another configuration, by the path of its file."""
+    """Another agent configuration file that uses, or has used, the same `certificate_dir`."""
 
     path: str
     state: NeighbourState
-    listed: frozenset[str]  # what is its, by identity
+    listed: frozenset[str]  # of the certificates that belong to that configuration
 
 
 class Situation(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a plan is based on.
+    """Everything that the plan of a run is based on.
 
-    The last three are known only of certificates whose step depends on it, by identity; see `with_answers`.
+    The last three fields map identities, and only cover certificates whose step depends on them; see
+    `inspection.add_safety_checks`.
     """
 
     config: ClientConfig
@@ -169,33 +171,34 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     disk: Mapping[str, OnDisk]
     record: Record
     now: float  # Unix seconds
-    server_now: float | None = None  # what the server's clock shows; None: not known
+    server_now: float | None = None  # the server's time; None: unknown
     max_deletions: int | None = 1  # per run; None: unlimited
-    unclear: str = ""  # why something may be missing from the configuration
-    listed: frozenset[str] = frozenset()  # what it has listed before; empty: not known
+    unclear: str = ""  # why the configuration may be incomplete
+    listed: frozenset[str] = frozenset()  # identities; empty: unknown
     neighbours: Sequence[Neighbour] = ()
-    kept: Mapping[str, str] = {}  # certificates of which this host has an earlier version, and why
-    due: str = ""  # an imported certificate that is to be ordered now, whatever its date
-    pull: bool = False  # install what the server has, and change nothing else
-    cleanup: bool = False  # also remove files that nobody needs
-    forced: bool = False  # also try again what was rolled back
-    backed_up: bool = False  # there is a backup
-    elsewhere: Mapping[str, Mapping[str, str] | Unknown] = {}  # other hosts that list it, and what they have installed
-    in_use: Mapping[str, str] = {}  # who has its files, as a service or its settings, and what to do there
-    unfit: Mapping[str, str] = {}  # why the version that was rolled back to can't stay
+    kept: Mapping[str, str] = {}  # certificates of which this host still has an earlier version, and why
+    due: str = ""  # the identity of an imported certificate to order before its renewal date
+    pull: bool = False  # install the server's certificates, and change nothing else
+    cleanup: bool = False  # also remove unused files
+    forced: bool = False  # also retry versions that were rolled back
+    backed_up: bool = False
+    elsewhere: Mapping[str, Mapping[str, str] | Unknown] = {}  # installed fingerprint by host name
+    in_use: Mapping[str, str] = {}  # which service or service configuration uses the files, and the remedy
+    unfit: Mapping[str, str] = {}  # why the version that a rollback restored can't stay installed
 
     @property
     def clocks(self) -> tuple[float, ...]:
-        """What this host's clock shows and, if that is something else, the server's."""
-        differ = self.server_now is not None and abs(self.now - self.server_now) > SKEW
-        return (self.now, self.server_now) if differ and self.server_now is not None else (self.now,)
+        """This host's time, followed by the server's time if the two differ by more than the tolerated skew."""
+        if self.server_now is not None and abs(self.now - self.server_now) > SKEW:
+            return (self.now, self.server_now)
+        return (self.now,)
 
     def neighbour(self, identity: str) -> Neighbour | None:
         """Return the other configuration that a certificate belongs to, if there is one."""
-        return next((one for one in self.neighbours if identity in one.listed), None)
+        return next((other_config for other_config in self.neighbours if identity in other_config.listed), None)
 
     def subject(self, identity: str) -> Subject:
-        """Return what is known about a certificate."""
+        """Return the part of the plan input that concerns one certificate."""
         return Subject(
             identity=identity,
             wanted=self.config.wanted.get(identity),
@@ -207,55 +210,62 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
 
 _OTHER_VERSION = "the server has a different version of the certificate"
 _ORDER = list(StepKind)
-GIVEN_UP_FOR = 86400.0  # seconds; the command may have failed for a reason that has nothing to do with the version
+GIVEN_UP_FOR = 86400.0  # the command may have failed for a reason unrelated to the new version
 
 
 def plan(situation: Situation) -> list[PlannedStep]:
     """Return the steps of a run: creations before deletions, `KEEP` where there is nothing to do."""
     steps = [_unless_given_up(situation, step) for step in draft(situation)]
     steps = [_unless_in_use(situation, _with_regard_to_others(situation, step)) for step in steps]
-    # In pull mode, files that nothing needs stay until they are cleaned up.
+    # In pull-only mode, unused files stay until the next cleanup.
     return [step for step in steps if step.action is not StepKind.REMOVE or situation.cleanup or not situation.pull]
 
 
 def draft(situation: Situation) -> list[PlannedStep]:
-    """Return the steps that a run makes unless another host, a service or a rollback speaks against it."""
-    server, wanted = situation.server, situation.config.wanted
+    """Return the steps of a run before the checks for other hosts, services and rollbacks."""
+    server = situation.server
+    configured = situation.config.wanted
     if isinstance(server, Unknown):
-        identities = situation.disk if situation.pull else dict.fromkeys([*wanted, *situation.record])
-        why = f"the server's certificates could not be fetched: {server.why}"
-        return [Subject(identity=one).keep(why) for one in identities]
+        identities = situation.disk if situation.pull else dict.fromkeys([*configured, *situation.record])
+        reason = f"the server's certificates could not be fetched: {server.why}"
+        return [Subject(identity=identity).keep(reason) for identity in identities]
     if situation.pull:
         steps = _pulled(situation, server)
     else:
-        subjects = map(situation.subject, wanted)
-        found = (_imported(situation, one) or _renewed(situation, one) or _step_for(situation, one) for one in subjects)
-        steps = [_careful(situation, step) for step in found]
+        steps = []
+        for subject in map(situation.subject, configured):
+            drafted = _imported(situation, subject) or _renewed(situation, subject) or _step_for(situation, subject)
+            steps.append(_careful(situation, drafted))
         steps = sorted([*steps, *_unlisted(situation, server)], key=lambda step: _ORDER.index(step.action))
-    if situation.cleanup and (situation.pull or wanted):
+    if situation.cleanup and (situation.pull or configured):
         steps += _unused(situation, server, steps)
-    elif situation.pull:  # who still uses files of what the server no longer has should know
-        left = (one for one in situation.record if not (one in wanted or one in server or situation.neighbour(one)))
-        steps += [situation.subject(one).step(StepKind.REMOVE, _OUT_OF_SIGHT) for one in left]
+    elif situation.pull:  # files of certificates that the server no longer has: warn if they are still in use
+        orphaned = (
+            identity
+            for identity in situation.record
+            if not (identity in configured or identity in server or situation.neighbour(identity))
+        )
+        steps += [situation.subject(identity).step(StepKind.REMOVE, _OUT_OF_SIGHT) for identity in orphaned]
     return [_also_backed_up(situation, step) for step in steps]
 
 
 def _pulled(situation: Situation, server: Mapping[str, Certificate]) -> list[PlannedStep]:
-    """Return the steps of pull mode: install what the server has, and change nothing else.
+    """Return the steps of pull-only mode: install the server's certificates, and change nothing else.
 
-    Certificates of ACME clients and devices are left out: only those have the keys.
+    Certificates of ACME clients and devices are left out, because their keys never leave the client or device.
     """
     steps = []
-    for one in map(situation.subject, dict.fromkeys([*server, *situation.config.wanted])):
-        wanted, present = one.wanted, one.present
-        if (present and present.acme_account) or (wanted and wanted.device_key):
+    for subject in map(situation.subject, dict.fromkeys([*server, *situation.config.wanted])):
+        configured = subject.wanted
+        server_certificate = subject.present
+        if (server_certificate and server_certificate.acme_account) or (configured and configured.device_key):
             continue
-        if present is None:
-            unseen = f"{_OUT_OF_SIGHT}. The installed files are no longer renewed; {_remedy(one.identity)}"
-            steps.append(one.blocked(unseen) if one.entry else one.keep(_NOT_SHOWN))
+        if server_certificate is None:
+            reason = f"{_OUT_OF_SIGHT}. The installed files are no longer renewed; {_remedy(subject.identity)}"
+            steps.append(subject.blocked(reason) if subject.entry else subject.keep(_NOT_SHOWN))
             continue
-        step = _step_for_files(one, present, backup=True)
-        ignored = _ignored_in_pull_mode(wanted, present) if wanted else ""
+        step = _step_for_files(subject, server_certificate, backup=True)
+        ignored = _ignored_in_pull_mode(configured, server_certificate) if configured else ""
         if ignored and step.action is StepKind.KEEP and not step.blocked:
             step = replace(step, reason=f"{step.reason}, {ignored}")
         steps.append(step)
@@ -263,11 +273,11 @@ def _pulled(situation: Situation, server: Mapping[str, Certificate]) -> list[Pla
 
 
 def _ignored_in_pull_mode(wanted: WantedCertificate, present: Certificate) -> str:
-    """Describe what an entry asks for that the server's certificate lacks; empty if there is no difference."""
+    """Describe the configured settings that the server's certificate lacks; empty if there is no difference."""
     missing_names = sorted(names_of(wanted) - names_of(present))
     if missing_names:
-        why = "with -client.pull-only, domains must be added on the server, not in the agent's configuration"
-        return f"but the certificate lacks {listed(missing_names)}: {why}"
+        advice = "with -client.pull-only, domains must be added on the server, not in the agent's configuration"
+        return f"but the certificate lacks {listed(missing_names)}: {advice}"
     different = [field for field in differences(CommonSection(), wanted, present) if getattr(wanted, field)]
     ignored = [field for field in different if field not in {"domain", "san"}]
     if ignored:
@@ -279,15 +289,16 @@ def _ignored_in_pull_mode(wanted: WantedCertificate, present: Certificate) -> st
 
 
 def _also_backed_up(situation: Situation, step: PlannedStep) -> PlannedStep:
-    """Return the step, or one that repeats a backup that has failed."""
-    entry, settled = situation.record.get(step.identity), step.action is StepKind.KEEP and not step.blocked
-    if not (situation.backed_up and settled and step.wanted and step.present and entry and entry.unsaved):
+    """Return the step, or a `FETCH` step if the certificate is up to date but its backup is outstanding."""
+    entry = situation.record.get(step.identity)
+    up_to_date = step.action is StepKind.KEEP and not step.blocked
+    if not (situation.backed_up and up_to_date and step.wanted and step.present and entry and entry.unsaved):
         return step
     return replace(step, action=StepKind.FETCH, reason="the certificate has not been backed up yet")
 
 
 def is_given_up(situation: Situation, step: PlannedStep) -> bool:
-    """Return whether a step would install a version that has just been rolled back."""
+    """Return whether a step would install a version that was rolled back recently."""
     entry = situation.record.get(step.identity)
     if situation.forced or step.action not in {StepKind.FETCH, StepKind.RESTORE} or not (entry and entry.given_up):
         return False
@@ -296,11 +307,12 @@ def is_given_up(situation: Situation, step: PlannedStep) -> bool:
 
 
 def _unless_given_up(situation: Situation, step: PlannedStep) -> PlannedStep:
-    """Return the step, or `KEEP` if what it would install was rolled back, and the version before still holds."""
+    """Return the step, or `KEEP` if it would install a rolled-back version while the previous one is usable."""
     if not is_given_up(situation, step):
         return step
-    if why := situation.unfit.get(step.identity):
-        return replace(step, reason=f"the installed version {why}")
+    unusable_reason = situation.unfit.get(step.identity)
+    if unusable_reason:
+        return replace(step, reason=f"the installed version {unusable_reason}")
     return step.blocked_by(
         "the new version of the certificate was rolled back because post_cmd_run failed with it. The agent retries "
         "after a day. To retry now, run: systemctl reload acme-manager-client"
@@ -308,44 +320,64 @@ def _unless_given_up(situation: Situation, step: PlannedStep) -> PlannedStep:
 
 
 def may_harm_others(step: PlannedStep) -> bool:
-    """Return whether a step takes something away that other hosts may list, too."""
-    changes = {StepKind.DELETE, StepKind.REMAKE, StepKind.CHANGE}
-    return step.present is not None and (step.held or step.action in changes)
+    """Return whether a step changes or deletes a certificate on the server, which other hosts may list too."""
+    server_changes = {StepKind.DELETE, StepKind.REMAKE, StepKind.CHANGE}
+    return step.present is not None and (step.held or step.action in server_changes)
 
 
 def _with_regard_to_others(situation: Situation, step: PlannedStep) -> PlannedStep:
-    """Return the step, or `KEEP` if it would take from another host what that lists."""
-    others, present = situation.elsewhere.get(step.identity), step.present
-    if others is None or present is None or not may_harm_others(step):
+    """Return the step, or `KEEP` if it would change or delete a certificate that another host lists."""
+    other_hosts = situation.elsewhere.get(step.identity)
+    server_certificate = step.present
+    if other_hosts is None or server_certificate is None or not may_harm_others(step):
         return step
-    if isinstance(others, Unknown):
-        why = f"the agent could not check whether another host uses it: {others.why}; {_remedy(step.identity)}"
-        return _held_back(step, why) if step.action is StepKind.DELETE else step
-    other = next(iter(others), "")
+    if isinstance(other_hosts, Unknown):
+        explanation = (
+            f"the agent could not check whether another host uses it: {other_hosts.why}; {_remedy(step.identity)}"
+        )
+        return _held_back(step, explanation) if step.action is StepKind.DELETE else step
+    other_host = next(iter(other_hosts), "")
     if step.wanted is None:
-        why = f"the host {other} still lists it: {_remedy(step.identity, f'this host was renamed from {other}')}"
-        why = f"{why}; otherwise, switch this host's services to other files, then delete {RECORD} in certificate_dir"
-        return _held_back(replace(step, reason=_GONE), why) if other else step
-    common, entry = situation.config.common, situation.record.get(step.identity)
-    changed = [] if _is_leaked(present) else differences(common, step.wanted, present)
-    if other and changed and entry and entry.asked == wish_of(common, step.wanted):  # only the server's has changed
+        advice = _remedy(step.identity, f"this host was renamed from {other_host}")
+        explanation = (
+            f"the host {other_host} still lists it: {advice}; otherwise, switch this host's services to other files, "
+            f"then delete {RECORD} in certificate_dir"
+        )
+        return _held_back(replace(step, reason=_GONE), explanation) if other_host else step
+    common = situation.config.common
+    entry = situation.record.get(step.identity)
+    changed_fields = [] if _is_leaked(server_certificate) else differences(common, step.wanted, server_certificate)
+    if (
+        other_host and changed_fields and entry and entry.asked == wish_of(common, step.wanted)
+    ):  # only the server's copy changed
         subject = situation.subject(step.identity)
-        if subject.disk.fingerprint and common.certificate_deploy and names_of(step.wanted) <= names_of(present):
-            files = _step_for_files(subject, present, backup=common.certificate_backup)
-            if files.action is not StepKind.KEEP:
-                return files
+        if (
+            subject.disk.fingerprint
+            and common.certificate_deploy
+            and names_of(step.wanted) <= names_of(server_certificate)
+        ):
+            file_step = _step_for_files(subject, server_certificate, backup=common.certificate_backup)
+            if file_step.action is not StepKind.KEEP:
+                return file_step
         return subject.keep(
-            f"the host {other} lists the same certificate, and {listed(changed)} on the server now differs from this "
-            "host's configuration. Use the same settings on both hosts, with certificate_backup and storage.vault, "
-            "or give the certificate a different 'name' on one host, which also renames its files",
+            f"the host {other_host} lists the same certificate, and {listed(changed_fields)} on the server now "
+            "differs from this host's configuration. Use the same settings on both hosts, with certificate_backup and "
+            "storage.vault, or give the certificate a different 'name' on one host, which also renames its files",
             blocked=step.action is StepKind.REMAKE,
         )
-    rival = next((host for host, seen in others.items() if seen == present.fingerprint), "")
+    host_with_old_version = next(
+        (
+            host
+            for host, installed_fingerprint in other_hosts.items()
+            if installed_fingerprint == server_certificate.fingerprint
+        ),
+        "",
+    )
     reason = step.reason
-    if rival and step.new_key and not situation.config.common.certificate_backup:
+    if host_with_old_version and step.new_key and not situation.config.common.certificate_backup:
         reason += (
-            f"; the host {rival} uses the old certificate, and can only get the new key if certificate_backup is set "
-            "on both hosts"
+            f"; the host {host_with_old_version} uses the old certificate, and can only get the new key if "
+            "certificate_backup is set on both hosts"
         )
     return replace(step, reason=reason)
 
@@ -355,133 +387,155 @@ def _is_leaked(present: Certificate) -> bool:
 
 
 def _unless_in_use(situation: Situation, step: PlannedStep) -> PlannedStep:
-    """Return the step, or `KEEP` if it would delete files without which a service would not start again."""
-    why = situation.in_use.get(step.identity)
-    return _held_back(step, why) if why and step.action in {StepKind.DELETE, StepKind.REMOVE} else step
+    """Return the step, or `KEEP` if it would delete files that a service needs in order to start."""
+    usage = situation.in_use.get(step.identity)
+    return _held_back(step, usage) if usage and step.action in {StepKind.DELETE, StepKind.REMOVE} else step
 
 
 def _imported(situation: Situation, one: Subject) -> PlannedStep | None:
     """Return `KEEP` or `REPAIR` for an imported certificate that is still as configured and not due for renewal."""
-    disk, entry, wanted = one.disk, one.entry, one.wanted
-    if one.present or wanted is None or entry is None or entry.imported is None:
+    disk = one.disk
+    entry = one.entry
+    configured = one.wanted
+    if one.present or configured is None or entry is None or entry.imported is None:
         return None
     imported = entry.imported
-    same = (
+    as_configured = (
         disk.key_fits
         and disk.fingerprint == entry.fingerprint
-        and disk.key_type == (wanted.key_type.lower() or disk.key_type)
-        and frozenset(imported.names) == names_of(wanted)
+        and disk.key_type == (configured.key_type.lower() or disk.key_type)
+        and frozenset(imported.names) == names_of(configured)
     )
-    if not same or situation.due == one.identity or situation.now >= imported.order_from:
+    if not as_configured or situation.due == one.identity or situation.now >= imported.order_from:
         return None
-    if defect := _defect(one):
+    defect = _defect(one)
+    if defect:
         return one.step(StepKind.REPAIR, defect)
-    until, order = (datetime.fromtimestamp(at, UTC).date() for at in (imported.not_after, imported.order_from))
+    expiry_date = datetime.fromtimestamp(imported.not_after, UTC).date()
+    order_date = datetime.fromtimestamp(imported.order_from, UTC).date()
     return one.keep(
-        f"imported from {imported.source}, valid until {until}; a new certificate will be ordered on {order}"
+        f"imported from {imported.source}, valid until {expiry_date}; a new certificate will be ordered on {order_date}"
     )
 
 
 def _renewed(situation: Situation, one: Subject) -> PlannedStep | None:
-    """Return `FETCH` for what the server has renewed: a change of it may fail until the installed one has expired."""
+    """Return `FETCH` if the server has renewed the certificate, otherwise None.
+
+    The fetch precedes any change of settings, which could keep failing until the installed version has expired.
+    """
     if not (one.present and one.disk.renewed and situation.config.common.certificate_deploy):
         return None
-    given_up = one.entry is not None and one.entry.given_up == one.present.fingerprint
-    return None if given_up or _is_leaked(one.present) else one.step(StepKind.FETCH, _OTHER_VERSION)
+    rolled_back = one.entry is not None and one.entry.given_up == one.present.fingerprint
+    return None if rolled_back or _is_leaked(one.present) else one.step(StepKind.FETCH, _OTHER_VERSION)
 
 
 def _step_for(situation: Situation, one: Subject) -> PlannedStep:
-    """Return the step that makes a certificate what the configuration lists."""
-    common, wanted, present, disk = situation.config.common, one.wanted, one.present, one.disk
-    assert wanted is not None
-    if present and wanted.device_key and has_gone_back(present, one.entry, situation.now):
-        # It may have been revoked.
+    """Return the step that makes a certificate match its configuration."""
+    common = situation.config.common
+    configured = one.wanted
+    server_certificate = one.present
+    disk = one.disk
+    assert configured is not None
+    if server_certificate and configured.device_key and has_gone_back(server_certificate, one.entry, situation.now):
+        # The server's version may have been revoked.
         return one.step(StepKind.REMAKE, "the server has an older version than the device", new_key=True)
-    if not (common.certificate_deploy or common.certificate_backup or wanted.device_key):
+    if not (common.certificate_deploy or common.certificate_backup or configured.device_key):
         return one.blocked(
             "the certificate is not requested, because its private key would be lost: set certificate_deploy and "
             "certificate_dir, or certificate_backup and storage.vault"
         )
     if disk.unreadable:
         return one.blocked(f"the installed files can't be read: {disk.trouble}")
-    if present is None:
-        return _creation(common, wanted, one)
-    changed = remade_for(common, wanted, present)
-    if changed or _is_leaked(present):
-        reason = "the server requires a new key" if _is_leaked(present) else f"{listed(changed)} changed"
-        renew = _is_leaked(present) or "key_type" in changed or wanted.key_renewal is KeyRenewal.RENEW
-        # There is a key to continue with on this host, or in the backup.
-        usable = disk.key is FileState.PRESENT or (common.certificate_backup and not common.certificate_deploy)
-        return one.step(StepKind.REMAKE, reason, new_key=renew or not usable)
-    if edited := differences(common, wanted, present):
-        return one.step(StepKind.CHANGE, f"{listed(edited)} changed")
-    if wanted.device_key:
+    if server_certificate is None:
+        return _creation(common, configured, one)
+    changed_fields = remade_for(common, configured, server_certificate)
+    if changed_fields or _is_leaked(server_certificate):
+        reason = (
+            "the server requires a new key" if _is_leaked(server_certificate) else f"{listed(changed_fields)} changed"
+        )
+        rotate_key = (
+            _is_leaked(server_certificate) or "key_type" in changed_fields or configured.key_renewal is KeyRenewal.RENEW
+        )
+        # The existing key can be reused if it is on this host, or in the backup.
+        key_available = disk.key is FileState.PRESENT or (common.certificate_backup and not common.certificate_deploy)
+        return one.step(StepKind.REMAKE, reason, new_key=rotate_key or not key_available)
+    edited_fields = differences(common, configured, server_certificate)
+    if edited_fields:
+        return one.step(StepKind.CHANGE, f"{listed(edited_fields)} changed")
+    if configured.device_key:
         return one.keep("up to date on the server; the private key is on the device")
     if common.certificate_deploy:
-        return _step_for_files(one, present, backup=common.certificate_backup)
+        return _step_for_files(one, server_certificate, backup=common.certificate_backup)
     if disk.awaited:
         return one.step(StepKind.FETCH, "the private key has not been backed up yet")
     return one.keep("up to date on the server; no files are installed, because certificate_deploy is false")
 
 
 def _careful(situation: Situation, step: PlannedStep) -> PlannedStep:
-    """Return the step, unless it may be a mistake that costs a name, revokes what is in use, or orders half a name."""
-    wanted, present, common = step.wanted, step.present, situation.config.common
-    if step.action is StepKind.CREATE:  # in a file that is being written, half of a name may be missing
+    """Block, delay or soften a step that may stem from a configuration mistake.
+
+    Such a step could drop a domain, revoke a certificate that is in use, or order a truncated name.
+    """
+    configured = step.wanted
+    server_certificate = step.present
+    common = situation.config.common
+    if step.action is StepKind.CREATE:  # a file that is still being written may end in a truncated name
         return replace(step, final=bool(situation.unclear))
-    if step.action not in {StepKind.REMAKE, StepKind.RESTORE} or wanted is None or present is None:
+    if step.action not in {StepKind.REMAKE, StepKind.RESTORE} or configured is None or server_certificate is None:
         return step
-    other, lost = situation.neighbour(step.identity), sorted(names_of(present) - names_of(wanted))
-    doubt = (
-        (f"{other.path} lists the same certificate")
-        if other and other.state is not NeighbourState.GONE
-        else situation.unclear
-    )
-    if doubt and (lost or common.revoke_on_update) and remade_for(common, wanted, present):
-        cost = (
-            (f"{listed(lost)} would be removed from the certificate")
-            if lost
-            else "the old certificate would be revoked"
-        )
+    other_config = situation.neighbour(step.identity)
+    dropped_names = sorted(names_of(server_certificate) - names_of(configured))
+    doubt = situation.unclear
+    if other_config and other_config.state is not NeighbourState.GONE:
+        doubt = f"{other_config.path} lists the same certificate"
+    if doubt and (dropped_names or common.revoke_on_update) and remade_for(common, configured, server_certificate):
+        cost = "the old certificate would be revoked"
+        if dropped_names:
+            cost = f"{listed(dropped_names)} would be removed from the certificate"
         return step.blocked_by(f"{step.reason}, but the certificate is not reissued, because {cost} and {doubt}")
-    entry, disk = situation.record.get(step.identity), situation.disk.get(step.identity, NOTHING)
-    spared = doubt if common.revoke_on_update else ""
+    entry = situation.record.get(step.identity)
+    disk = situation.disk.get(step.identity, NOTHING)
+    revocation_skip_reason = doubt if common.revoke_on_update else ""
     if common.certificate_deploy and not (disk.fingerprint or (entry and entry.fingerprint)):
-        spared = (
+        revocation_skip_reason = (
             "certificate_dir has no earlier version of the certificate, which may still be in use. Unless the "
             "certificate is new on this host, check that certificate_dir is the right directory and persists across "
             "restarts"
         )
-    final = step.action is StepKind.REMAKE and bool(lost or (common.revoke_on_update and not spared))
-    return replace(step, spared=spared, final=final)
+    final = step.action is StepKind.REMAKE and bool(
+        dropped_names or (common.revoke_on_update and not revocation_skip_reason)
+    )
+    return replace(step, spared=revocation_skip_reason, final=final)
 
 
 def _creation(common: CommonSection, wanted: WantedCertificate, one: Subject) -> PlannedStep:
-    there, kept = one.disk.key is FileState.PRESENT, common.certificate_keyfile_no_generate
-    if kept and not there and not wanted.device_key:
+    has_key = one.disk.key is FileState.PRESENT
+    must_keep_key = common.certificate_keyfile_no_generate
+    if must_keep_key and not has_key and not wanted.device_key:
         return one.blocked(
             "there is no key file, and certificate_keyfile_no_generate is set: put the private key into "
             "certificate_dir, or remove that setting"
         )
-    other = one.disk.key_type != key_type_of(wanted) or wanted.key_renewal is KeyRenewal.RENEW
-    return one.step(
-        StepKind.CREATE, "the certificate does not exist on the server yet", new_key=not there or (other and not kept)
-    )
+    wants_other_key = one.disk.key_type != key_type_of(wanted) or wanted.key_renewal is KeyRenewal.RENEW
+    needs_new_key = not has_key or (wants_other_key and not must_keep_key)
+    return one.step(StepKind.CREATE, "the certificate does not exist on the server yet", new_key=needs_new_key)
 
 
 def _step_for_files(one: Subject, present: Certificate, *, backup: bool) -> PlannedStep:
-    """Return the step that the files on disk need. The certificate on the server needs no change."""
+    """Return the step that the installed files need, given that the certificate on the server needs no change."""
     disk = one.disk
     if disk.unreadable:
         return one.blocked(f"the installed files can't be read: {disk.trouble}")
     missing = disk.certificate is FileState.MISSING
     outdated = not missing and disk.fingerprint != present.fingerprint
     if disk.key is FileState.MISSING or not (outdated or disk.key_fits):
-        wrong = "is missing" if disk.key is FileState.MISSING else "does not match the certificate"
+        key_problem = "is missing" if disk.key is FileState.MISSING else "does not match the certificate"
         if backup or not present.csr:  # without a CSR, the server created the key, and returns it
-            return one.step(StepKind.RESTORE, f"the key {wrong}")
-        usable = disk.key is FileState.PRESENT and one.wanted is not None and disk.key_type == key_type_of(one.wanted)
-        return one.step(StepKind.REMAKE, f"the key {wrong}, and there is no backup", new_key=not usable)
+            return one.step(StepKind.RESTORE, f"the key {key_problem}")
+        key_usable = (
+            disk.key is FileState.PRESENT and one.wanted is not None and disk.key_type == key_type_of(one.wanted)
+        )
+        return one.step(StepKind.REMAKE, f"the key {key_problem}, and there is no backup", new_key=not key_usable)
     if missing or outdated:
         return one.step(StepKind.FETCH, "the certificate file is missing" if missing else _OTHER_VERSION)
     if disk.chain is FileState.MISSING and not present.bundle:
@@ -491,13 +545,15 @@ def _step_for_files(one: Subject, present: Certificate, *, backup: bool) -> Plan
 
 
 def _defect(one: Subject) -> str:
-    """Return what is wrong with the files of the right certificate; empty if nothing is."""
-    lacking = [kind for kind in (one.wanted.formats if one.wanted else ()) if kind not in one.disk.formats]
+    """Describe missing formats or wrong permissions of an otherwise current installation; empty if there are none."""
+    formats = one.wanted.formats if one.wanted else ()
+    lacking = [file_format for file_format in formats if file_format not in one.disk.formats]
     return f"files in these formats must be created: {listed(lacking)}" if lacking else one.disk.untidy
 
 
-# From here on: what the configuration does not list. It is deleted only if it was removed from a configuration that is
-# complete as far as anybody can tell. If it may have vanished by mistake, it is kept until a person decides.
+# The rest of this module plans for certificates that the configuration does not list. Such a certificate is deleted
+# only if it was removed from a configuration that appears complete. If it may have vanished by mistake, it is kept
+# until an administrator decides.
 
 _GONE = "the certificate is no longer in the configuration"
 _OUT_OF_SIGHT = (
@@ -508,89 +564,103 @@ _NOT_SHOWN = (
     "certificates. Request the certificate on the server, and run its install command on this host. "
     "`acme-manager-client list` shows the certificates that this host may fetch"
 )
-_LONGEST_WRONG = 30 * 86400.0  # seconds; `delay_before_delete` may have been longer before
+_LONGEST_WRONG = 30 * 86400.0  # `delay_before_delete` may have been longer before
 
 
 def _unlisted(situation: Situation, server: Mapping[str, Certificate]) -> list[PlannedStep]:
-    """Return the steps for certificates on the server or in our record that are not in the configuration."""
-    wanted, moved = situation.config.wanted, (one for one in situation.neighbours if one.state is NeighbourState.MOVED)
-    theirs = {identity for neighbour in moved for identity in neighbour.listed}
-    ours = {identity: one for identity, one in situation.record.items() if one.ours and identity not in theirs}
+    """Return the steps for certificates that are on the server or in the state file, but not in the configuration."""
+    configured = situation.config.wanted
+    moved_configs = (
+        other_config for other_config in situation.neighbours if other_config.state is NeighbourState.MOVED
+    )
+    moved_identities = {identity for other_config in moved_configs for identity in other_config.listed}
+    owned_entries = {
+        identity: entry
+        for identity, entry in situation.record.items()
+        if entry.ours and identity not in moved_identities
+    }
     steps = [
-        situation.subject(one).keep(
+        situation.subject(identity).keep(
             "the certificate is not in the configuration, but is kept because this agent did not create it"
         )
-        for one in server
-        if one not in wanted and one not in ours
+        for identity in server
+        if identity not in configured and identity not in owned_entries
     ]
-    steps += [_deletion(situation, situation.subject(one), entry) for one, entry in ours.items() if one not in wanted]
+    steps += [
+        _deletion(situation, situation.subject(identity), entry)
+        for identity, entry in owned_entries.items()
+        if identity not in configured
+    ]
     return _within_limit(situation, steps)
 
 
 def _unused(situation: Situation, server: Mapping[str, Certificate], steps: Sequence[PlannedStep]) -> list[PlannedStep]:
-    """Return removals of files that we wrote for certificates neither on the server nor in the configuration."""
-    planned, found = {*situation.config.wanted, *server, *(step.identity for step in steps)}, list[PlannedStep]()
-    nothing = "the server lists no certificates at all, so the agent may be using the wrong server or token"
-    for one in [situation.subject(identity) for identity in situation.record if identity not in planned]:
-        if doubt := _doubt(situation, one.identity) or ("" if server else f"{nothing}; {_remedy(one.identity)}"):
-            found.append(_held(situation, one, doubt))
+    """Plan the removal of files that the agent wrote for certificates neither on the server nor configured."""
+    planned = {*situation.config.wanted, *server, *(step.identity for step in steps)}
+    removals = list[PlannedStep]()
+    empty_server_doubt = "the server lists no certificates at all, so the agent may be using the wrong server or token"
+    for subject in [situation.subject(identity) for identity in situation.record if identity not in planned]:
+        doubt = _doubt(situation, subject.identity)
+        if not doubt and not server:
+            doubt = f"{empty_server_doubt}; {_remedy(subject.identity)}"
+        if doubt:
+            removals.append(_held(situation, subject, doubt))
         else:
-            found.append(
-                one.step(
+            removals.append(
+                subject.step(
                     StepKind.REMOVE, "the certificate is neither on the server nor in the configuration", final=True
                 )
             )
-    return _within_limit(situation, found)
+    return _within_limit(situation, removals)
 
 
 def _held_back(step: PlannedStep, why: str) -> PlannedStep:
-    """Return what takes the place of a deletion for a reason that is only known to the server."""
+    """Return a blocked `KEEP` step to replace a deletion that the safety checks have ruled out."""
     return replace(step, action=StepKind.KEEP, reason=f"{step.reason}, but {why}", blocked=True, held=True, final=False)
 
 
 def _deletion(situation: Situation, one: Subject, entry: KnownCertificate) -> PlannedStep:
-    instead = "" if situation.neighbour(one.identity) else entry.replaced_by or _in_its_place(situation, entry)
-    if doubt := _doubt(situation, one.identity) or _vanished(situation, one.identity, instead):
-        return replace(_held(situation, one, doubt), replaced_by=instead)
+    replacement = "" if situation.neighbour(one.identity) else entry.replaced_by or _in_its_place(situation, entry)
+    doubt = _doubt(situation, one.identity) or _vanished(situation, one.identity, replacement)
+    if doubt:
+        return replace(_held(situation, one, doubt), replaced_by=replacement)
     if one.present is None:
         return one.step(StepKind.REMOVE, f"{_GONE}, and not on the server either", final=True)
-    at = max(situation.clocks) + situation.config.common.delay_before_delete
-    if 0 < entry.delete_from <= at + _LONGEST_WRONG:  # a later date was recorded while a clock was ahead
-        at = entry.delete_from
-    if min(situation.clocks) >= at:  # by both clocks, this host's and the server's
+    delete_at = max(situation.clocks) + situation.config.common.delay_before_delete
+    if 0 < entry.delete_from <= delete_at + _LONGEST_WRONG:  # a later date was recorded while a clock was ahead
+        delete_at = entry.delete_from
+    if min(situation.clocks) >= delete_at:  # by both clocks, this host's and the server's
         return one.step(StepKind.DELETE, _GONE, final=True)
-    return one.step(StepKind.SCHEDULE, f"{_GONE}, and is deleted after delay_before_delete", at=at)
+    return one.step(StepKind.SCHEDULE, f"{_GONE}, and is deleted after delay_before_delete", at=delete_at)
 
 
 def _doubt(situation: Situation, identity: str) -> str:
-    """Return why our configuration may not decide about a certificate; empty if it may."""
-    neighbour = situation.neighbour(identity)
+    """Return why this agent's configuration may not decide about a certificate's deletion; empty if it may."""
+    other_config = situation.neighbour(identity)
     if situation.unclear:
         return f"the certificate is not in the configuration, but is kept because {situation.unclear}"
-    if neighbour is None:
+    if other_config is None:
         return ""
-    if neighbour.state is NeighbourState.PRESENT:
+    if other_config.state is NeighbourState.PRESENT:
         return (
-            f"the certificate belongs to {neighbour.path}, which uses the same certificate_dir: list all certificates "
-            "in one configuration file, and run one agent"
+            f"the certificate belongs to {other_config.path}, which uses the same certificate_dir: list all "
+            "certificates in one configuration file, and run one agent"
         )
     return (
-        f"the certificate was requested by the configuration file {neighbour.path}, which no longer exists; "
+        f"the certificate was requested by the configuration file {other_config.path}, which no longer exists; "
         f"{_remedy(identity)}"
     )
 
 
 def _vanished(situation: Situation, identity: str, instead: str) -> str:
-    """Return why a certificate may have vanished from the configuration by mistake; empty if it was just removed."""
+    """Return why a certificate may have left the configuration by mistake; empty for an ordinary removal."""
     if not situation.config.certificates:
         return f"not deleted automatically, because the configuration lists no certificates at all; {_remedy(identity)}"
+    if not instead:
+        return ""
     return (
-        (
-            f"not deleted automatically, because the configuration lists '{instead}' in its place, and services "
-            f"may still use the old files; {_remedy(identity)}"
-        )
-        if instead
-        else ""
+        f"not deleted automatically, because the configuration lists '{instead}' in its place, and services "
+        f"may still use the old files; {_remedy(identity)}"
     )
 
 
@@ -599,35 +669,44 @@ def _remedy(identity: str, when: str = "no service on any host uses the certific
 
 
 def _in_its_place(situation: Situation, entry: KnownCertificate) -> str:
-    """Return what the configuration lists since a certificate has vanished from it; empty if it was just removed.
+    """Return the newly configured certificate that seems to replace a removed one; empty for an ordinary removal.
 
-    That is a new certificate for the same domain, under another name or issuer: services still use the old files. So is
-    one whose domain is spelt nearly the same: it may be a typo. If nothing is left of what the configuration listed
-    before, any new one counts: it may be another host's.
+    A new certificate for the same domain, under another name or issuer, is a replacement: services still use the old
+    files. So is a certificate whose domain is spelled nearly the same, which may be a typo. If none of the previously
+    configured certificates is left, any new one counts, because the file may be another host's.
     """
-    before = situation.listed or situation.record.keys()
-    new = {identity: one for identity, one in situation.config.wanted.items() if identity not in before}
-    same = [identity for identity, one in new.items() if names_in(entry.domain) <= names_of(one)]
-    same += [identity for identity, one in new.items() if mistyped(entry.domain, [one.domain])]
-    return next(iter(same or (new if len(new) == len(situation.config.wanted) else ())), "")
+    previous_identities = situation.listed or situation.record.keys()
+    added = {
+        identity: configured
+        for identity, configured in situation.config.wanted.items()
+        if identity not in previous_identities
+    }
+    similar = [identity for identity, configured in added.items() if names_in(entry.domain) <= names_of(configured)]
+    similar += [identity for identity, configured in added.items() if mistyped(entry.domain, [configured.domain])]
+    if similar:
+        return similar[0]
+    if len(added) == len(situation.config.wanted):
+        return next(iter(added), "")
+    return ""
 
 
 def _held(situation: Situation, one: Subject, reason: str) -> PlannedStep:
-    """Return the step for a deletion that is held back; with a limit of 0, somebody has decided to delete nothing."""
-    unwanted = situation.max_deletions != 0
-    return one.keep(reason, blocked=unwanted, held=unwanted)
+    """Return the `KEEP` step for a held-back deletion. With a deletion limit of 0, that is intended, not a problem."""
+    needs_attention = situation.max_deletions != 0
+    return one.keep(reason, blocked=needs_attention, held=needs_attention)
 
 
 def _within_limit(situation: Situation, steps: list[PlannedStep]) -> list[PlannedStep]:
     """Allow all deletions or none: a configuration emptied by mistake must not delete the certificates of a fleet."""
-    most, due = situation.max_deletions, sum(step.final for step in steps)
-    if most is None or due <= most:
+    max_deletions = situation.max_deletions
+    deletion_count = sum(step.final for step in steps)
+    if max_deletions is None or deletion_count <= max_deletions:
         return steps
-    why = (
-        f"{due} deletions are due at once, more than -client.max-deletions={most} allows. Raise that limit, or delete "
-        "the certificate with `acme-manager-client delete`"
+    explanation = (
+        f"{deletion_count} deletions are due at once, more than -client.max-deletions={max_deletions} allows. "
+        "Raise that limit, or delete the certificate with `acme-manager-client delete`"
     )
     return [
-        _held(situation, situation.subject(step.identity), f"{step.reason}, but {why}") if step.final else step
+        _held(situation, situation.subject(step.identity), f"{step.reason}, but {explanation}") if step.final else step
         for step in steps
     ]

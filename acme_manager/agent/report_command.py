@@ -40,7 +40,7 @@ class QueueNotWritten(AcmeManagerError):
 
 @attrs.define
 class _Collected:
-    """What was read from the files that the user named."""
+    """The certificates and errors from reading the files that the user named."""
 
     entries_by_source: dict[str, dict[str, Entry]] = attrs.Factory(dict)
     errors: list[str] = attrs.Factory(list)  # about files that were named
@@ -60,9 +60,9 @@ async def report(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
 async def _report_files(runner: Runner, connect: Connect, names: Sequence[str]) -> int:
     password = runner.flags.read_password()
     collected = await trio.to_thread.run_sync(_collect, names, runner.clock.now(), password)
-    async with connect() as manager:
+    async with connect() as server_client:
         for source, entries in collected.entries_by_source.items():
-            await manager.tell_found({"by": source, "found": list(entries.values())})
+            await server_client.tell_found({"by": source, "found": list(entries.values())})
             print(f"{len(entries)} certificate(s) reported to the server, source: {source}")
     for message in (*collected.errors, *collected.skipped):
         print(message, file=sys.stderr)
@@ -76,13 +76,15 @@ async def _report_files(runner: Runner, connect: Connect, names: Sequence[str]) 
 def _collect(names: Sequence[str], now: datetime, password: str = "") -> _Collected:
     """Read files and folders. Each certificate is collected once for each address. Blocks."""
     collected = _Collected()
-    for named in map(Path, names):
-        if not named.is_dir():
-            if problem := _collect_file(named, now, password, collected, in_folder=False):
-                collected.errors.append(f"{named}: {problem}")
+    for named_path in map(Path, names):
+        if not named_path.is_dir():
+            problem = _collect_file(named_path, now, password, collected, in_folder=False)
+            if problem:
+                collected.errors.append(f"{named_path}: {problem}")
             continue
-        for path in files_below(named, _ARCHIVE_FOLDERS, collected.skipped):
-            if problem := _collect_file(path, now, password, collected, in_folder=True):
+        for path in files_below(named_path, _ARCHIVE_FOLDERS, collected.skipped):
+            problem = _collect_file(path, now, password, collected, in_folder=True)
+            if problem:
                 collected.skipped.append(f"{path}: {problem}")
     return collected
 
@@ -99,16 +101,16 @@ def _collect_file(path: Path, now: datetime, password: str, collected: _Collecte
         collected.needs_password |= file.needs_password
         return "" if in_folder and not file.problems else str(error)  # a folder has other kinds of files, too
     entries = collected.entries_by_source.setdefault(findings.by, {})
-    for found in findings.found:
-        entries.setdefault(found.place + found.certificate, attrs.asdict(found))
+    for discovered in findings.found:
+        entries.setdefault(discovered.place + discovered.certificate, attrs.asdict(discovered))
     return ""
 
 
 async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
-    """Report the certificate that certspotter has just found, and those that could not be reported earlier.
+    """Report the certificate that certspotter has just found, and any that could not be reported earlier.
 
-    certspotter exits when a hook fails, so nobody would watch the logs any more. Therefore a certificate is queued on
-    disk while the server can't take it, and the hook succeeds. Without an event, only the queue is sent.
+    certspotter exits when a hook fails, which would leave the logs unmonitored. Therefore a certificate is queued on
+    disk while the server can't accept it, and the hook succeeds. Without an event, only the queue is sent.
     """
     environ = runner.environ
     state_folder = environ.get("CERTSPOTTER_STATE_DIR") or Path(environ.get("HOME", "/"), ".certspotter")
@@ -122,8 +124,8 @@ async def _run_certspotter_hook(runner: Runner, connect: Connect) -> int:
     entries = await trio.to_thread.run_sync(_event_entries, environ, runner.clock.now())
     try:
         await _send_queue(queue, connect)
-        async with connect() as manager:
-            await _send(manager, entries)
+        async with connect() as server_client:
+            await _send(server_client, entries)
     except (ManagerUnavailable, ManagerRefused, ConfigInvalid) as error:
         await trio.to_thread.run_sync(_enqueue, queue, entries)
         print(
@@ -139,16 +141,21 @@ def _has_event(environ: Mapping[str, str]) -> bool:
 
 
 def _event_entries(environ: Mapping[str, str], now: datetime) -> list[Entry]:
-    """Read the certificate of a discovery event. Its place is the entry in the Certificate Transparency log."""
+    """Read the certificate of a discovery event. Its location is the entry in the Certificate Transparency log."""
     collected = _collect([environ["CERT_FILENAME"]] if environ.get("CERT_FILENAME") else [], now)
     for message in collected.errors:
         print(message, file=sys.stderr)
-    place = f"{environ.get('LOG_URI', '').rstrip('/')}#{environ.get('ENTRY_INDEX', '')}"
-    return [entry | {"place": place} for found in collected.entries_by_source.values() for entry in found.values()]
+    location = f"{environ.get('LOG_URI', '').rstrip('/')}#{environ.get('ENTRY_INDEX', '')}"
+    return [
+        entry | {"place": location} for entries in collected.entries_by_source.values() for entry in entries.values()
+    ]
 
 
 def _enqueue(queue: Path, entries: Sequence[Entry]) -> None:
-    """Write entries to the queue. Raises QueueNotWritten: certspotter then repeats the event at its next start."""
+    """Write entries to the queue folder.
+
+    Raises ReportQueueWriteFailed; certspotter then repeats the event at its next start.
+    """
     text = json.dumps(entries)
     try:
         queue.mkdir(parents=True, exist_ok=True)
@@ -164,7 +171,7 @@ async def _send_queue(queue: Path, connect: Connect) -> None:
     files = sorted(await trio.Path(queue).glob("*.json"))
     if not files:
         return
-    async with connect() as manager:
+    async with connect() as server_client:
         for file in files:
             try:
                 entries = json.loads(await file.read_bytes())
@@ -177,12 +184,12 @@ async def _send_queue(queue: Path, connect: Connect) -> None:
                     file=sys.stderr,
                 )
                 continue
-            await _send(manager, entries)
+            await _send(server_client, entries)
             await file.unlink(missing_ok=True)
 
 
 async def _send(manager: Manager, entries: Sequence[Entry]) -> None:
-    """Report what certspotter has found. Raises ManagerUnavailable, and ManagerRefused if a retry may help."""
+    """Report certspotter's entries to the server. Raises the server client's errors if a retry may help."""
     if not entries:
         return
     try:

@@ -1,4 +1,4 @@
-"""What a service keeps open between its runs: connections to the server, and the login at Vault."""
+"""Keeps resources open between the service's runs: connections to the server, and the Vault login."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ T = TypeVar("T")
 
 
 class KeptOpen(Generic[T]):
-    """Something that is opened once, and again when another one is needed.
+    """A resource that is opened once, and reopened when its key changes or it has failed.
 
-    It is kept in `nursery`; without one, it is closed after each use.
+    The resource lives in `nursery`; without a nursery, it is closed after each use.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class KeptOpen(Generic[T]):
 
     @asynccontextmanager
     async def use(self, key: object, open: Callable[[], AbstractAsyncContextManager[T]]) -> AsyncIterator[T]:
-        """Yield what `open` opens, or what it has opened before for an equal `key`."""
+        """Yield the resource that is already open for an equal `key`, or else a new one from `open_resource`."""
         if self.nursery is None:
             async with open() as value:
                 yield value
@@ -35,11 +35,12 @@ class KeptOpen(Generic[T]):
         async with self._turn:
             opened = self._current
             if opened is None or opened.key != key or opened.ended:
-                new = _Opened[T](key)
-                await self.nursery.start(new.run, open)
+                replacement = _Opened[T](key)
+                await self.nursery.start(replacement.run, open)
                 if opened is not None:
                     opened.leave()
-                self._current = opened = new
+                opened = replacement
+                self._current = replacement
             opened.users += 1
         try:
             yield opened.value
@@ -48,24 +49,26 @@ class KeptOpen(Generic[T]):
 
 
 class _Opened(Generic[T]):
-    """It stays open until nobody uses it any longer; the first user is who keeps it for the next ones."""
+    """An open resource that is closed when its last user releases it. Its `ReusableResource` counts as a user."""
 
     value: T
 
     def __init__(self, key: object) -> None:
-        self.key, self.ended = key, False
-        self.users, self._unneeded = 1, trio.Event()
+        self.key = key
+        self.ended = False
+        self.users = 1
+        self._unneeded = trio.Event()
 
     async def run(self, open: Callable[[], AbstractAsyncContextManager[T]], task_status: trio.TaskStatus[None]) -> None:
-        """Open it, and close it again. What goes wrong in between is logged, and the next use opens another one."""
-        begun = False
+        """Open the resource, and close it once released. An error after opening is logged, and the next use reopens."""
+        opened = False
         try:
             async with open() as self.value:
-                begun = True
+                opened = True
                 task_status.started()
                 await self._unneeded.wait()
         except Exception as error:
-            if not begun:
+            if not opened:
                 raise
             _log.error(
                 "the connection to the server or to Vault failed, the agent reconnects when needed. No action is "
@@ -76,7 +79,7 @@ class _Opened(Generic[T]):
             self.ended = True
 
     def leave(self) -> None:
-        """Note that one of its users needs it no longer."""
+        """Record that one user no longer needs the resource."""
         self.users -= 1
         if not self.users:
             self._unneeded.set()

@@ -1,4 +1,4 @@
-"""`acme-manager-client status`: what is configured, installed and served on this host, and what to do about it."""
+"""`acme-manager-client status`: shows the configured, installed and served certificates, and how to fix problems."""
 
 from __future__ import annotations
 
@@ -47,37 +47,37 @@ async def show_status(runner: Runner, names: Collection[str]) -> int:
 
     Nothing is changed, and no service is reloaded.
     """
-    async with runner.view() as view:
-        tools = view.tools
-        notes = tools.state_file.notes
-        verification = await runner.verifier.verify(tools.config, view.situation.disk, tools.server_time)
-        to_do = {**view.undone, _THIS_HOST: "; ".join(_host_problems(view))}
-        crls = {trust_name(crl.issuer): crl for crl in await most_urgent_crls(tools.config.common.certificate_dir)}
+    async with runner.view() as prepared:
+        context = prepared.tools
+        state = context.state_file.notes
+        verification = await runner.verifier.verify(context.config, prepared.situation.disk, context.server_time)
+        to_do = {**prepared.undone, _THIS_HOST: "; ".join(_host_problems(prepared))}
+        crls = {trust_name(crl.issuer): crl for crl in await most_urgent_crls(context.config.common.certificate_dir)}
         for name, crl in crls.items():
-            warning = expiry_warning(crl, tools.clock.now(), agent_stopped=_is_idle(notes, tools.now))
+            warning = expiry_warning(crl, context.clock.now(), agent_stopped=_is_idle(state, context.now))
             if warning:
                 to_do[name] = warning
         to_do = {subject: text for subject, text in to_do.items() if text}
-        subjects = dict.fromkeys([*tools.config.wanted, *view.situation.disk, *crls, *to_do])
+        subjects = dict.fromkeys([*context.config.wanted, *prepared.situation.disk, *crls, *to_do])
         selected = [subject for subject in subjects if not names or subject in names]
-        rows = await trio.to_thread.run_sync(_rows, view, verification, selected, to_do)
-        rows = [_with_crl(row, crls.get(row.certificate), tools.clock.now()) for row in rows]
+        rows = await trio.to_thread.run_sync(_rows, prepared, verification, selected, to_do)
+        rows = [_with_crl(row, crls.get(row.certificate), context.clock.now()) for row in rows]
         if runner.flags.json:
             show_certificates(rows, as_json=True)
         else:
-            _print_table(view, rows, to_do)
+            _print_table(prepared, rows, to_do)
         if not names:
-            sys.stderr.writelines(f"warning: {warning}\n" for warning in notes.warnings)
-        if notes.ran_at:
-            print(_last_run(notes, tools.now), file=sys.stderr)
-        return _exit_code(view, selected, {*to_do, *verification.problems}, whole_host=not names)
+            sys.stderr.writelines(f"warning: {warning}\n" for warning in state.warnings)
+        if state.ran_at:
+            print(_last_run(state, context.now), file=sys.stderr)
+        return _exit_code(prepared, selected, {*to_do, *verification.problems}, whole_host=not names)
 
 
 def _exit_code(view: RunView, selected: Collection[str], with_problems: Collection[str], *, whole_host: bool) -> int:
-    notes = view.tools.state_file.notes
+    state = view.tools.state_file.notes
     if isinstance(view.situation.server, Unknown):
         return UNREACHABLE
-    if notes.command_failed and (whole_host or any(_has_failed_command(notes, identity) for identity in selected)):
+    if state.command_failed and (whole_host or any(_has_failed_command(state, identity) for identity in selected)):
         return COMMAND_FAILED
     if any(subject in with_problems or _has_failed_destination(view, subject) for subject in selected):
         return INCOMPLETE
@@ -85,26 +85,26 @@ def _exit_code(view: RunView, selected: Collection[str], with_problems: Collecti
 
 
 def _has_failed_command(notes: Notes, identity: str) -> bool:
-    delivery = notes.deliveries.get(identity)
-    return delivery is not None and bool(delivery.why) and not delivery.next_try
+    deployment = notes.deliveries.get(identity)
+    return deployment is not None and bool(deployment.why) and not deployment.next_try
 
 
 def _has_failed_destination(view: RunView, identity: str) -> bool:
-    return any(handover.why or handover.unreachable for handover in _handovers(view, identity).values())
+    return any(delivery.why or delivery.unreachable for delivery in _handovers(view, identity).values())
 
 
 def _handovers(view: RunView, identity: str) -> Mapping[str, Handover]:
     """Return the state of a certificate's delivery to each of its destinations."""
-    wanted = view.tools.config.wanted.get(identity)
-    destinations = wanted.destinations if wanted is not None else ()
+    configured = view.tools.config.wanted.get(identity)
+    destinations = configured.destinations if configured is not None else ()
     return {name: view.tools.state_file.notes.handover(name, identity) for name in destinations}
 
 
 def _host_problems(view: RunView) -> Sequence[str]:
-    notes = view.tools.state_file.notes
-    problems = list(notes.problems)
-    if _is_idle(notes, view.tools.now):
-        problems.insert(0, _last_run(notes, view.tools.now))
+    state = view.tools.state_file.notes
+    problems = list(state.problems)
+    if _is_idle(state, view.tools.now):
+        problems.insert(0, _last_run(state, view.tools.now))
     if view.tools.config == ClientConfig():
         problems.append(EMPTY_CONFIGURATION)
     if view.loaded.invalid and not any(str(view.loaded.invalid) in problem for problem in problems):
@@ -136,11 +136,16 @@ def _rows(
     problems = verification.problems
     rows = []
     for identity in subjects:
-        present = on_server.get(identity)
+        server_certificate = on_server.get(identity)
+        base_row = (
+            row_of(identity, server_certificate, view.tools.clock.now())
+            if server_certificate
+            else _row_from_files(view, identity)
+        )
         row = replace(
-            row_of(identity, present, view.tools.clock.now()) if present else _row_from_files(view, identity),
-            installed=_installed_state(view.situation.disk.get(identity), present),
-            delivered=_delivery_state(_handovers(view, identity), present),
+            base_row,
+            installed=_installed_state(view.situation.disk.get(identity), server_certificate),
+            delivered=_delivery_state(_handovers(view, identity), server_certificate),
             to_do=to_do.get(identity) or steps.get(identity),
             tlsa=_tlsa_data(view, identity),
         )
@@ -179,11 +184,13 @@ def _tlsa_data(view: RunView, identity: str) -> str | None:
 
 def _tlsa_lines(view: RunView, row: StatusRow) -> Sequence[str]:
     """Return the TLSA records to publish, for a mail server's certificate or a certificate that keeps its key."""
-    wanted = view.tools.config.wanted.get(row.certificate)
+    configured = view.tools.config.wanted.get(row.certificate)
     server = view.situation.server
-    present = None if isinstance(server, Unknown) else server.get(row.certificate)
-    ports = ports_in_check(wanted.check) if wanted else set()
-    keeps_key = (wanted and wanted.key_renewal is KeyRenewal.KEEP) or (present and present.reuse_key)
+    server_certificate = None if isinstance(server, Unknown) else server.get(row.certificate)
+    ports = ports_in_check(configured.check) if configured else set()
+    keeps_key = (configured and configured.key_renewal is KeyRenewal.KEEP) or (
+        server_certificate and server_certificate.reuse_key
+    )
     if row.tlsa is None or not (keeps_key or SMTP_PORT in ports):
         return ()
     try:
@@ -204,8 +211,8 @@ def _delivery_state(handovers: Mapping[str, Handover], present: Certificate | No
     if not handovers:
         return None
     if present is not None:
-        handovers = {name: handover.of(present.fingerprint) for name, handover in handovers.items()}
-    pending = [f"{name}: {handover.in_words}" for name, handover in handovers.items() if not handover.verified]
+        handovers = {name: delivery.of(present.fingerprint) for name, delivery in handovers.items()}
+    pending = [f"{name}: {delivery.in_words}" for name, delivery in handovers.items() if not delivery.verified]
     return "; ".join(pending) or "yes"
 
 
@@ -227,27 +234,27 @@ def _installed_state(disk: OnDisk | None, present: Certificate | None) -> str:
 def _print_table(view: RunView, rows: Sequence[StatusRow], to_do: Mapping[str, str]) -> None:
     """Print short cells in the table, and explanations and remedies below the table."""
     server = view.situation.server
-    details = (
-        [f"names and dates are from the installed files, because the server's list is unavailable: {server.why}"]
-        if isinstance(server, Unknown)
-        else []
-    )
+    details: list[str] = []
+    if isinstance(server, Unknown):
+        details.append(
+            f"names and dates are from the installed files, because the server's list is unavailable: {server.why}"
+        )
     table = []
     for row in rows:
-        short = replace(row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, tlsa=None)
+        short_row = replace(row, served=_SERVED_LABELS.get(row.verification or ""), verification=None, tlsa=None)
         explanations = [text for text in (row.served, row.delivered) if text not in {None, "yes"}]
         if row.delivered not in {None, "yes"}:
-            short = replace(short, delivered=_SEE_BELOW)
+            short_row = replace(short_row, delivered=_SEE_BELOW)
         if row.certificate in to_do:
             explanations.append(to_do[row.certificate])
         if isinstance(server, Unknown):  # the reason of every step is the same error
-            short = replace(short, to_do=None)
+            short_row = replace(short_row, to_do=None)
         if row.certificate in to_do or row.served not in {None, "yes"}:
-            short = replace(short, to_do=_SEE_BELOW)
+            short_row = replace(short_row, to_do=_SEE_BELOW)
         details += [f"{row.certificate}: {text}" for text in explanations]
         details += _tlsa_lines(view, row)
         if row.certificate != _THIS_HOST:
-            table.append(short)
+            table.append(short_row)
     show_certificates(table, as_json=False)
     if details:
         print("", *details, sep="\n")

@@ -1,6 +1,6 @@
-"""The subcommands: `status`, `list`, `get`, `renew`, `deliver`, `report`, `eab`, `revoke`, `delete`.
+"""The agent's subcommands: `status`, `list`, `get`, `renew`, `deliver`, `report`, `eab`, `revoke`, `delete`.
 
-What they print is for people: coloured tables in a terminal, plain columns elsewhere, JSON on request.
+They print coloured tables in a terminal, plain columns elsewhere, and JSON on request.
 """
 
 from __future__ import annotations
@@ -59,23 +59,23 @@ class NotConfirmed(Rejected):
 
 
 class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
-    """Each returns an exit code, and may raise AcmeManagerError."""
+    """The agent's subcommands, each a method of the same name that returns an exit code or raises AcmeManagerError."""
 
     runner: Runner
 
     async def run(self, command: str, names: Names) -> int:
-        """Run a command of cli/agent_commands.py, or what the flags ask for."""
+        """Run a subcommand from cli/agent_commands.py or, without one, the action of `-import` or `-dry-run`."""
         if not command and self._flags.import_from:
-            from acme_manager.agent.adopt import import_from  # noqa: PLC0415 few do it, and once
+            from acme_manager.agent.adopt import import_from  # noqa: PLC0415 rarely used
 
-            code, text = await import_from(self.runner, Path(self._flags.import_from))
+            exit_code, text = await import_from(self.runner, Path(self._flags.import_from))
             print(text)
-            return code
+            return exit_code
         if not command:
             return await self.dry_run()
-        carry_out: Callable[[Names], Awaitable[int]] = getattr(self, command)
+        handler: Callable[[Names], Awaitable[int]] = getattr(self, command)
         try:
-            return await carry_out(names)
+            return await handler(names)
         except ManagerRefused as error:
             if self._flags.pull_only and error.status == httpx.codes.FORBIDDEN and command in {"renew", "revoke"}:
                 raise ManagerRefused(f"{error}. {_ONLY_FETCHES.format(command)}", error.status) from None
@@ -83,93 +83,109 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
 
     async def dry_run(self) -> int:
         """Print the plan."""
-        async with self.runner.view(cleanup=self._flags.cleanup_enabled) as view:
-            unknown = view.situation.server if isinstance(view.situation.server, Unknown) else None
-            if unknown and not self._flags.json:
+        async with self.runner.view(cleanup=self._flags.cleanup_enabled) as prepared:
+            server_error = prepared.situation.server if isinstance(prepared.situation.server, Unknown) else None
+            if server_error and not self._flags.json:
                 console().print(
                     Text(
-                        f"a run would change nothing, because the server's list is unavailable: {unknown.why}",
+                        f"a run would change nothing, because the server's list is unavailable: {server_error.why}",
                         style="red",
                     )
                 )
-            steps = [{"action": str(it.action), "certificate": it.identity, "reason": it.reason} for it in view.steps]
+            steps = [
+                {"action": str(step.action), "certificate": step.identity, "reason": step.reason}
+                for step in prepared.steps
+            ]
             show(steps, ("action", "certificate", "reason"), as_json=self._flags.json)
-            return UNREACHABLE if unknown else OK
+            return UNREACHABLE if server_error else OK
 
     async def status(self, names: Names) -> int:
-        """Show what is configured, what the server has, and what is installed."""
+        """Show the configured certificates, their state on the server, and their installed files."""
         return await show_status(self.runner, names)
 
     async def list(self, names: Names) -> int:
-        """Show what the server has for this token."""
-        async with self._manager() as manager:
-            found = await self._found(manager, names)
+        """Show the server's certificates that this token may read."""
+        async with self._manager() as server_client:
+            certificates = await self._found(server_client, names)
         now = self.runner.clock.now()
-        show_certificates([row_of(identity_of(one), one, now) for one in found], as_json=self._flags.json)
+        show_certificates(
+            [row_of(identity_of(certificate), certificate, now) for certificate in certificates],
+            as_json=self._flags.json,
+        )
         return OK
 
     async def get(self, names: Names) -> int:
         """Print certificates and chains as PEM. With -json, the output includes the key if the server created it."""
-        async with self._manager() as manager:
-            stored = [await manager.fetch(one) for one in await self._found(manager, _needed(names))]
+        async with self._manager() as server_client:
+            stored_certificates = [
+                await server_client.fetch(certificate)
+                for certificate in await self._found(server_client, _needed(names))
+            ]
         if self._flags.json:
-            print(json.dumps([stored_to_json(one) for one in stored], indent=2))
+            print(json.dumps([stored_to_json(stored) for stored in stored_certificates], indent=2))
             return OK
-        for one in stored:
-            chain = "" if one.certificate.bundle else one.ca_issuer
-            print("".join(part if part.endswith("\n") else f"{part}\n" for part in (one.cert, chain) if part), end="")
+        for stored in stored_certificates:
+            chain = "" if stored.certificate.bundle else stored.ca_issuer
+            print(
+                "".join(part if part.endswith("\n") else f"{part}\n" for part in (stored.cert, chain) if part), end=""
+            )
         return OK
 
     async def renew(self, names: Names) -> int:
-        """Renew certificates now, also those that were imported and that the server doesn't know yet."""
-        config, problems = self._config(), list[str]()
-        record = (await open_state_file(config.common)).record
-        async with self._manager() as manager:
-            known = {identity_of(one): one for one in await manager.certificates()}
-            imported = {identity: one for identity, one in record.items() if one.imported and identity in config.wanted}
-            renewable: dict[str, Certificate | KnownCertificate] = {**imported, **known}
-            with results(as_json=self._flags.json) as tell:
-                for one in _chosen(renewable.values(), _needed(names)):
-                    identity = identity_of(one)
+        """Renew certificates now, including imported certificates that the server doesn't have yet."""
+        config = self._config()
+        problems = list[str]()
+        entries = (await open_state_file(config.common)).record
+        async with self._manager() as server_client:
+            on_server = {identity_of(certificate): certificate for certificate in await server_client.certificates()}
+            imported = {
+                identity: entry for identity, entry in entries.items() if entry.imported and identity in config.wanted
+            }
+            renewable: dict[str, Certificate | KnownCertificate] = {**imported, **on_server}
+            with results(as_json=self._flags.json) as print_result:
+                for certificate in _chosen(renewable.values(), _needed(names)):
+                    identity = identity_of(certificate)
                     with Console(stderr=True).status(f"renewing {identity} …"):
-                        if identity in known:
-                            renewed = (await manager.renew(one)).certificate
+                        if identity in on_server:
+                            renewed = (await server_client.renew(certificate)).certificate
                         else:
-                            renewed, wrong = await try_renewal(self.runner, identity)
-                            problems += wrong
-                    tell(identity, "renewed", {"expires": renewed.expires, "serial": renewed.serial})
-                    if identity in known and (identity in record or identity in config.wanted):
+                            renewed, renewal_problems = await try_renewal(self.runner, identity)
+                            problems += renewal_problems
+                    print_result(identity, "renewed", {"expires": renewed.expires, "serial": renewed.serial})
+                    if identity in on_server and (identity in entries or identity in config.wanted):
                         print(_NOT_INSTALLED_YET.format(identity), file=sys.stderr)
-        print(*problems, sep="\n", end="\n" if problems else "", file=sys.stderr)
+        for problem in problems:
+            print(problem, file=sys.stderr)
         return INCOMPLETE if problems else OK
 
     async def deliver(self, names: Names) -> int:
-        """Hand certificates to these destinations, whatever waits; or say what that would do."""
+        """Deliver certificates to these destinations now, ignoring any backoff; with -dry-run, only preview."""
         config = self._config()
-        if unknown := [name for name in names if name not in config.destinations]:
+        unknown_names = [name for name in names if name not in config.destinations]
+        if unknown_names:
             raise NotFound(
-                f"{self._flags.config_path} has no destination '{unknown[0]}': use a name from its 'destinations' "
-                "section"
+                f"{self._flags.config_path} has no destination '{unknown_names[0]}': use a name from its "
+                "'destinations' section"
             )
         if not names:
             raise NotFound(f"specify a destination: {', '.join(config.destinations) or 'none is configured'}")
         state_file = await open_state_file(config.common)
-        async with self._manager() as manager:
-            tools = Tools(config, manager, state_file, self.runner.metrics, self.runner.clock, forced=True)
-            distribution = self.runner.distribution(tools, names)
-            found = await (distribution.rehearse() if self._flags.dry_run else distribution.make_round())
-        if not (found or distribution.troubles):
+        async with self._manager() as server_client:
+            context = Tools(config, server_client, state_file, self.runner.metrics, self.runner.clock, forced=True)
+            delivery_pass = self.runner.distribution(context, names)
+            statuses = await (delivery_pass.rehearse() if self._flags.dry_run else delivery_pass.make_round())
+        if not (statuses or delivery_pass.troubles):
             raise NotFound(
                 f"no installed certificate uses the destination '{names[0]}': add that name to a certificate's "
                 f"'destinations' in {self._flags.config_path}, then let the agent run once to install the certificate"
             )
         rows = [
-            {"destination": one.destination.name, "certificate": one.wanted.identity, "result": one.in_words}
-            for one in found
+            {"destination": status.destination.name, "certificate": status.wanted.identity, "result": status.in_words}
+            for status in statuses
         ]
         if rows or self._flags.json:
             show(rows, ("destination", "certificate", "result"), as_json=self._flags.json)
-        return INCOMPLETE if distribution.troubles or any(one.wrong or one.unseen for one in found) else OK
+        return INCOMPLETE if delivery_pass.troubles or any(status.wrong or status.unseen for status in statuses) else OK
 
     async def report(self, names: Names) -> int:
         """Send the certificates in files to the server, or act as certspotter's hook."""
@@ -178,76 +194,86 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
         return await report(self.runner, self._manager, names)
 
     async def eab(self, names: Names) -> int:
-        """Print this token's ACME key, or what to enter at the ACME clients with these names."""
-        known = [find_client(name) for name in names]
-        clients = ", ".join(quote(one.name) for one in acme_clients())
-        if None in known:
+        """Print this token's EAB credentials, or the setup instructions for the named ACME clients."""
+        guides = [find_client(name) for name in names]
+        client_names = ", ".join(quote(client.name) for client in acme_clients())
+        if None in guides:
             raise NotFound(
-                f"no instructions are available for the ACME client '{names[known.index(None)]}'; choose one of: "
-                f"{clients}"
+                f"no instructions are available for the ACME client '{names[guides.index(None)]}'; choose one of: "
+                f"{client_names}"
             )
-        async with self._manager() as manager:
-            key = await manager.acme_key()
-        values = {"directory": key.directory, "kid": key.kid, "hmac_key": key.hmac_key}
+        async with self._manager() as server_client:
+            credentials = await server_client.acme_key()
+        values = {"directory": credentials.directory, "kid": credentials.kid, "hmac_key": credentials.hmac_key}
         if self._flags.json:
             print(json.dumps(values, indent=2))
             return OK
-        name = example_name(key.domains)
-        for step in [step for one in known if one for step in one.filled_in(**values, name=name).steps]:
+        name = example_name(credentials.domains)
+        steps = [step for guide in guides if guide for step in guide.filled_in(**values, name=name).steps]
+        for step in steps:
             print(f"# {step.where}\n{step.text}\n" if step.where else f"{step.text}\n")
         if not names:
-            print(f"Directory  {key.directory}\nKey ID     {key.kid}\nHMAC key   {key.hmac_key}\n")
+            print(
+                f"Directory  {credentials.directory}\nKey ID     {credentials.kid}\nHMAC key   {credentials.hmac_key}\n"
+            )
             print(
                 "`acme-manager-client eab certbot` prints the commands for certbot. Instructions are also available "
                 "for:"
             )
-            print(clients.removeprefix("certbot, "))
+            print(client_names.removeprefix("certbot, "))
         return OK
 
     async def revoke(self, names: Names) -> int:
         """Revoke certificates and delete them on the server."""
-        async with self._manager() as manager:
-            found = await self._found(manager, _needed(names))
-            with results(as_json=self._flags.json) as tell:
-                for one in found:
-                    await _name_others(manager, one)
-                    self._confirm("revoke and delete", identity_of(one))
-                    await manager.delete(one, revoke=True)
-                    tell(identity_of(one), "revoked and deleted", {})
+        async with self._manager() as server_client:
+            certificates = await self._found(server_client, _needed(names))
+            with results(as_json=self._flags.json) as print_result:
+                for certificate in certificates:
+                    await _name_others(server_client, certificate)
+                    self._confirm("revoke and delete", identity_of(certificate))
+                    await server_client.delete(certificate, revoke=True)
+                    print_result(identity_of(certificate), "revoked and deleted", {})
         return OK
 
     async def delete(self, names: Names) -> int:
-        """Delete certificates on the server, and their files on this host, whatever the configuration lists."""
+        """Delete certificates on the server and their files on this host, even if they are still configured."""
         config = self._config()
         state_file = await open_state_file(config.common)
-        async with self._manager() as manager:
-            known = {identity_of(one): one for one in await manager.certificates()}
+        async with self._manager() as server_client:
+            on_server = {identity_of(certificate): certificate for certificate in await server_client.certificates()}
             # A certificate that the server has lost may still be installed here.
-            here: dict[str, Certificate | KnownCertificate] = {**state_file.record, **known}
-            chosen = _chosen(here.values(), _needed(names))
-            tools = Tools(config, manager, state_file, self.runner.metrics, self.runner.clock)
-            step_runner = StepRunner(tools=tools, pull=True)
-            with results(as_json=self._flags.json) as tell:
-                problems = [await self._delete(step_runner, identity_of(one), known, tell) for one in chosen]
-            hooks = CommandHooks(tools=tools, environ=self.runner.environ)
-            failed = await hooks.after()
-        return INCOMPLETE if any([*problems, *hooks.troubles]) else COMMAND_FAILED if failed else OK
+            deletable: dict[str, Certificate | KnownCertificate] = {**state_file.record, **on_server}
+            selected = _chosen(deletable.values(), _needed(names))
+            context = Tools(config, server_client, state_file, self.runner.metrics, self.runner.clock)
+            executor = StepRunner(tools=context, pull=True)
+            with results(as_json=self._flags.json) as print_result:
+                problems = [
+                    await self._delete(executor, identity_of(certificate), on_server, print_result)
+                    for certificate in selected
+                ]
+            hooks = CommandHooks(tools=context, environ=self.runner.environ)
+            command_errors = await hooks.after()
+        if any([*problems, *hooks.troubles]):
+            return INCOMPLETE
+        return COMMAND_FAILED if command_errors else OK
 
     async def _delete(self, steps: StepRunner, identity: str, known: Mapping[str, Certificate], tell: Tell) -> str:
-        """Delete one certificate, and return what went wrong."""
+        """Delete one certificate after confirmation, and return the error; empty on success."""
         if self._flags.pull_only and identity in known:
             raise NotConfirmed(
                 f"{identity} still exists on the server, and -client.pull-only changes nothing there: delete the "
                 "certificate in the web UI first"
             )
-        common, record = steps.tools.config.common, steps.tools.state_file.record
+        common = steps.tools.config.common
+        entries = steps.tools.state_file.record
         files = paths_of(common, identity).every() if common.certificate_dir else ()
-        if settings := await trio.to_thread.run_sync(place_of, files):
-            instead = record[identity].replaced_by if identity in record else ""
-            replacement = f"the files of '{instead}'" if instead else "another certificate"
+        config_location = await trio.to_thread.run_sync(place_of, files)
+        if config_location:
+            replaced_by = entries[identity].replaced_by if identity in entries else ""
+            replacement = f"the files of '{replaced_by}'" if replaced_by else "another certificate"
             problem = (
-                f"{identity} was not deleted: {settings} refers to its files, and the service would not start without "
-                f"them. Configure the service to use {replacement} first"
+                f"{identity} was not deleted: {config_location} refers to its files, and the service would not "
+                f"start without them. Configure the service to use {replacement} first"
             )
             print(problem)
             return problem
@@ -256,8 +282,9 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             await _name_others(steps.tools.manager, known[identity])
         self._confirm("revoke and delete" if revoke else "delete", identity)
         action = StepKind.DELETE if identity in known else StepKind.REMOVE
-        reason, present = "requested with the delete command", known.get(identity)
-        step = PlannedStep(action=action, identity=identity, reason=reason, present=present)
+        reason = "requested with the delete command"
+        server_certificate = known.get(identity)
+        step = PlannedStep(action=action, identity=identity, reason=reason, present=server_certificate)
         problem = (await steps.carry_out(step)).problem
         if problem:
             return problem
@@ -280,17 +307,17 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
             return
         if not sys.stdin.isatty():
             raise NotConfirmed(f"to {what} {identity} without a terminal, add -yes")
-        question = f"{what.capitalize()} {identity}? To confirm, type {identity}: "
-        if input(question).strip() != identity:
+        prompt = f"{what.capitalize()} {identity}? To confirm, type {identity}: "
+        if input(prompt).strip() != identity:
             raise NotConfirmed(f"cancelled: {identity} was not changed")
 
     async def _found(self, manager: Manager, names: Names) -> Sequence[Certificate]:
         """Return the server's certificates with these names; without names, all of them."""
-        listed = await manager.certificates()
-        return _chosen(listed, names) if names else sorted(listed, key=identity_of)
+        certificates = await manager.certificates()
+        return _chosen(certificates, names) if names else sorted(certificates, key=identity_of)
 
     def _manager(self) -> AbstractAsyncContextManager[Manager]:
-        """Open the API. The configuration file may be missing: these commands also work without an agent."""
+        """Open a client for the API. The configuration file may be missing: subcommands also work without a service."""
         return self.runner.manager(self._config().common)
 
     def _config(self) -> ClientConfig:
@@ -304,25 +331,30 @@ class Subcommands(msgspec.Struct, frozen=True, kw_only=True):
 
 async def _name_others(manager: Manager, certificate: Certificate) -> None:
     """Print which other hosts are about to lose a certificate."""
-    if others := await listed_elsewhere(manager, certificate):
-        print(f"{identity_of(certificate)} is also configured on these hosts: {', '.join(sorted(others))}")
+    other_hosts = await listed_elsewhere(manager, certificate)
+    if other_hosts:
+        print(f"{identity_of(certificate)} is also configured on these hosts: {', '.join(sorted(other_hosts))}")
 
 
 def _chosen(known: Collection[C], names: Names) -> Sequence[C]:
-    """Return certificates by name, `issuer/domain`, or a domain that only one has. Raises NotFound."""
-    found = []
+    """Return the certificates given by name, `issuer/domain`, or an unambiguous domain. Raises NotFound."""
+    selected = []
     for name in names:
-        fits = [one for one in known if identity_of(one) == name] or [
-            one for one in known if names_in(bare_name(name.removeprefix(f"{one.issuer}/"))) == names_in(one.domain)
-        ]
-        if len(fits) != 1:
-            what = "no certificate" if not fits else "more than one certificate"
+        matches = [certificate for certificate in known if identity_of(certificate) == name]
+        if not matches:
+            matches = [
+                certificate
+                for certificate in known
+                if names_in(bare_name(name.removeprefix(f"{certificate.issuer}/"))) == names_in(certificate.domain)
+            ]
+        if len(matches) != 1:
+            quantity = "no certificate" if not matches else "more than one certificate"
             raise NotFound(
-                f"this token has access to {what} '{name}': run `acme-manager-client list`, and specify "
+                f"this token has access to {quantity} '{name}': run `acme-manager-client list`, and specify "
                 "one of the listed certificates as issuer/domain"
             )
-        found += fits
-    return found
+        selected += matches
+    return selected
 
 
 def _needed(names: Names) -> Names:
@@ -334,51 +366,57 @@ def _needed(names: Names) -> Names:
 
 
 class NotRenewed(AcmeManagerError):
-    """The server has not got the certificate. The imported one stays as it is, and is tried again once it is due."""
+    """The server did not obtain a new certificate. The imported one stays installed, and is retried once it is due."""
 
 
 async def try_renewal(runner: Runner, identity: str) -> tuple[Certificate, Sequence[str]]:
-    """Order an imported certificate as if it were due, and install it. Return it, and what is wrong on this host now.
+    """Order and install a successor of an imported certificate now. Return the successor and the run's problems.
 
-    The server looks first whether the CA would refuse: that costs no order. Raises NotRenewed.
+    The server first runs a preflight check, which costs no order. Raises ImportedRenewalFailed.
     """
-    async with runner.view(due=identity) as view:
-        manager, wanted = view.tools.manager, view.tools.config.wanted[identity]
-        if not runner.flags.yes and (found := await manager.objections(as_requested(wanted, view.tools.config.common))):
-            raise NotRenewed(
-                f"nothing was ordered, because the preflight check failed: {'; '.join(found)}. To order anyway, add "
-                "-yes"
-            )
-        steps = [one for one in view.steps if one.identity == identity]
-        result = await runner.carry_out(replace(view, steps=steps))
-        for one in await manager.certificates():
-            if identity_of(one) == identity:
-                return one, result.problems
-        waits = "the CA is still issuing the new certificate, which a later run of the agent installs"
-        raise NotRenewed(f"{'; '.join(result.problems) or waits}. The imported certificate stays installed")
+    async with runner.view(due=identity) as prepared:
+        server_client = prepared.tools.manager
+        configured = prepared.tools.config.wanted[identity]
+        if not runner.flags.yes:
+            preflight_errors = await server_client.objections(as_requested(configured, prepared.tools.config.common))
+            if preflight_errors:
+                raise NotRenewed(
+                    f"nothing was ordered, because the preflight check failed: {'; '.join(preflight_errors)}. To "
+                    "order anyway, add -yes"
+                )
+        steps = [step for step in prepared.steps if step.identity == identity]
+        result = await runner.carry_out(replace(prepared, steps=steps))
+        for certificate in await server_client.certificates():
+            if identity_of(certificate) == identity:
+                return certificate, result.problems
+        pending_message = "the CA is still issuing the new certificate, which a later run of the agent installs"
+        raise NotRenewed(f"{'; '.join(result.problems) or pending_message}. The imported certificate stays installed")
 
 
-Tell = Callable[[str, str, Mapping[str, str]], None]  # takes a certificate, what was done to it, and facts about that
+Tell = Callable[[str, str, Mapping[str, str]], None]  # takes an identity, the action taken, and details
 
 
 @contextmanager
 def results(*, as_json: bool) -> Iterator[Tell]:
-    """Have what a command does printed, a line for each certificate.
+    """Yield a function that prints a subcommand's result, one line per certificate.
 
-    As JSON, they are one document at the end of the block, also if that fails. What else it prints goes to stderr.
+    With `as_json`, the results are printed as one document when the block ends, even if it fails, and all other output
+    goes to stderr.
     """
-    done: list[Mapping[str, str]] = []
+    json_results: list[Mapping[str, str]] = []
 
-    def tell(certificate: str, result: str, facts: Mapping[str, str]) -> None:
+    def print_result(certificate: str, result: str, details: Mapping[str, str]) -> None:
         if as_json:
-            done.append({"certificate": certificate, "result": result, **facts})
+            json_results.append({"certificate": certificate, "result": result, **details})
         else:
-            more = ", ".join(f"{name} {value}" for name, value in facts.items())
-            print(f"{certificate} {result}{more and ': '}{more}")
+            line = f"{certificate} {result}"
+            if details:
+                line += ": " + ", ".join(f"{name} {value}" for name, value in details.items())
+            print(line)
 
     try:
         with redirect_stdout(sys.stderr) if as_json else nullcontext():
-            yield tell
+            yield print_result
     finally:
         if as_json:
-            print(json.dumps(done, indent=2))
+            print(json.dumps(json_results, indent=2))

@@ -19,12 +19,13 @@ from acme_manager.agent.planning import StepKind
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.times import parse_time
 
-_WIDE = 1000  # columns without a terminal, so that nothing is cut off or wrapped
+_WIDE = 1000  # columns, so that nothing is cut off or wrapped
 _NONE = (
     "no certificates to show. `status` shows the certificates in the agent's configuration, and `list` shows those on "
     "the server that this token may read"
 )
-_SOON, _VERY_SOON = 14, 3  # days left
+_SOON = 14
+_VERY_SOON = 3
 _DAY = 86400.0
 _COLOURS = {
     StepKind.KEEP: "dim",
@@ -51,15 +52,15 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def row_of(identity: str, present: Certificate | None, now: datetime) -> StatusRow:
-    """Return a row with what the server knows about a certificate."""
+    """Return a row with the names, expiry and renewal date that the server reports for a certificate."""
     if present is None:
         return StatusRow(certificate=identity)
-    names = [present.domain, *(one.strip() for one in present.san.split(",") if one.strip())]
-    left: int | None = None
+    names = [present.domain, *(name.strip() for name in present.san.split(",") if name.strip())]
+    days_left: int | None = None
     with suppress(ValueError):
-        left = days_until(parse_time(present.expires), now)
+        days_left = days_until(parse_time(present.expires), now)
     renewal = present.renewal_date.split(" ")[0] or None
-    return StatusRow(certificate=identity, names=names, days_left=left, next_renewal=renewal)
+    return StatusRow(certificate=identity, names=names, days_left=days_left, next_renewal=renewal)
 
 
 def days_until(end: datetime, now: datetime) -> int:
@@ -69,15 +70,18 @@ def days_until(end: datetime, now: datetime) -> int:
 
 def show_certificates(rows: Sequence[StatusRow], *, as_json: bool) -> None:
     """Print a table of certificates; columns without any values are left out."""
-    found = [msgspec.structs.asdict(row) for row in rows]
-    columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in found)]
-    show(found, columns, as_json=as_json)
+    row_dicts = [msgspec.structs.asdict(row) for row in rows]
+    columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
+    show(row_dicts, columns, as_json=as_json)
 
 
 def show(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
-    """Print rows: a table with these columns, or all that they have as JSON."""
-    if as_json or not rows:
-        print(json.dumps(rows, indent=2) if as_json else _NONE, file=sys.stdout if as_json else sys.stderr)
+    """Print rows as a table with these columns, or with all their fields as JSON."""
+    if as_json:
+        print(json.dumps(rows, indent=2))
+        return
+    if not rows:
+        print(_NONE, file=sys.stderr)
         return
     output = console()
     table = Table(box=box.SIMPLE_HEAD if output.is_terminal else None, pad_edge=False, header_style="bold")
@@ -98,7 +102,9 @@ def _cell(name: str, value: Any) -> Text:
     if name == "names":
         return Text("\n".join(value) if value else "-")
     if name == "days_left":
-        return Text(str(value), "bold red" if value < _VERY_SOON else "yellow" if value < _SOON else "green")
+        if value < _VERY_SOON:
+            return Text(str(value), "bold red")
+        return Text(str(value), "yellow" if value < _SOON else "green")
     if name in {"installed", "served", "delivered"}:
         return Text(value, "green" if value == "yes" else "yellow")
     return Text(str(value))

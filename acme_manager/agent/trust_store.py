@@ -50,8 +50,8 @@ class TrustFiles:
             return []
         problems = list[str]()
         self._failed_issuers.clear()
-        present = await trio.to_thread.run_sync(_issuers_with_crl, common.certificate_dir)
-        for issuer in dict.fromkeys((*common.trust, *present)):
+        installed_issuers = await trio.to_thread.run_sync(_issuers_with_crl, common.certificate_dir)
+        for issuer in dict.fromkeys((*common.trust, *installed_issuers)):
             try:
                 reasons = await _update_issuer(tools, common.certificate_dir / issuer, issuer)
             except (ManagerUnavailable, ManagerRefused, OSError) as error:
@@ -63,7 +63,8 @@ class TrustFiles:
         crls = await most_urgent_crls(common.certificate_dir)
         tools.metrics.crls.show(crls)
         for crl in crls:
-            if warning := expiry_warning(crl, tools.clock.now()):
+            warning = expiry_warning(crl, tools.clock.now())
+            if warning:
                 problems.append(f"{trust_name(crl.issuer)}: {warning}")
         return problems
 
@@ -74,7 +75,7 @@ class TrustFiles:
 
 
 def trust_name(issuer: str) -> str:
-    """Return the name of an issuer's trust files. No certificate has this name, because domains are in lower case."""
+    """Return the identity of an issuer's trust files. No certificate has it, because domains are in lower case."""
     return f"{issuer}/CA"
 
 
@@ -106,7 +107,7 @@ def expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped: bool = Fa
 
 
 async def _update_issuer(tools: Tools, folder: Path, issuer: str) -> Sequence[str]:
-    """Install what is usable of an issuer's roots and CRLs, and return why anything else was not installed."""
+    """Install the usable roots and CRLs of an issuer, and return why any others were not installed."""
     roots_pem, crl_bundle = await tools.manager.trust(issuer)
     roots = _parse_roots(roots_pem)
     trusted_roots = roots or _parse_roots(await trio.to_thread.run_sync(read, folder / _ROOTS_FILE))
@@ -137,7 +138,7 @@ async def _install(tools: Tools, issuer: str, files: Mapping[Path, str]) -> None
     if not changed:
         return
     due = dict.fromkeys((trust_name(issuer), *tools.state_file.record), Delivery())
-    await tools.state_file.change(partial(Notes.with_deliveries, changes=due))  # first, so that it survives a crash
+    await tools.state_file.change(partial(Notes.with_deliveries, changes=due))  # first, to survive a crash
     await trio.to_thread.run_sync(_write_files, changed, tools.config.common.certificate_dir_perm)
     await tools.state_file.change(partial(Notes.told_to_others, changed=due))
     _log.info("trust files installed", issuer=issuer, files=", ".join(path.name for path in changed))
@@ -165,7 +166,7 @@ def _read_crls(path: Path) -> Sequence[Crl]:
 
 
 def _read_installed_crls(certificate_dir: Path) -> Sequence[InstalledCrl]:
-    found = list[InstalledCrl]()
+    installed_crls = list[InstalledCrl]()
     for issuer in _issuers_with_crl(certificate_dir):
         try:
             crls = _read_crls(certificate_dir / issuer / _CRL_FILE)
@@ -174,8 +175,10 @@ def _read_installed_crls(certificate_dir: Path) -> Sequence[InstalledCrl]:
         for crl in crls:
             if crl.next_update is not None:
                 this_update = rfc3339(crl.this_update)
-                found.append(InstalledCrl(issuer=issuer, this_update=this_update, next_update=rfc3339(crl.next_update)))
-    return found
+                installed_crls.append(
+                    InstalledCrl(issuer=issuer, this_update=this_update, next_update=rfc3339(crl.next_update))
+                )
+    return installed_crls
 
 
 def _changed_files(files: Mapping[Path, str]) -> Mapping[Path, str]:
@@ -183,7 +186,7 @@ def _changed_files(files: Mapping[Path, str]) -> Mapping[Path, str]:
 
 
 def _write_files(files: Mapping[Path, str], folder_mode: int | None) -> None:
-    """Write files that everybody can read who may enter the folder."""
+    """Write files that are readable by every user who may enter their folder."""
     for path, text in files.items():
         make_folder(path.parent, folder_mode)
         with replacement(path) as file:

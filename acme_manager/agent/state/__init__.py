@@ -1,1 +1,1 @@
-"""The agent's record next to the certificates, shared with other agents that use the folder."""
+"""The agent's state file, which lies next to the certificates and is shared with other agents in that folder."""

@@ -1,10 +1,10 @@
-"""The record on disk, replaced as a whole with every change."""
+"""Reads and writes the agent's state file, which is replaced as a whole with every change."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial, reduce
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +21,21 @@ from acme_manager.domain.certificate import Certificate
 
 Change = Callable[[Notes], Notes]
 _log = structlog.get_logger(__name__)
-_ASIDE, _FAILED = ".unreadable", "the agent's state file can't be written"
+_ASIDE = ".unreadable"
+_FAILED = "the agent's state file can't be written"
 
 
 class StateFile:
-    """What this agent remembers. Without a folder it remembers nothing, so it deletes nothing.
+    """The agent's persistent state. Without a `certificate_dir` nothing is stored, so nothing is ever deleted.
 
-    Others may use the same folder. So each change, after those still unwritten, is made to what the file says by then.
+    Other agents may use the same folder. So each write rereads the file, and applies first the changes that could not
+    be written earlier, then the new change.
     """
 
     def __init__(self, file: Path | None, mode: int | None = None, unwritten: list[Change] | None = None) -> None:
-        self._file, self._folder_mode, self.notes = file, mode, Notes(host=this_host())
+        self._file = file
+        self._folder_mode = mode
+        self.notes = Notes(host=this_host())
         self._unwritten = [] if unwritten is None else unwritten  # shared by all runs of this process
         self._writing = trio.Lock()
 
@@ -41,26 +45,30 @@ class StateFile:
         return self.notes.certificates
 
     async def reread(self) -> None:
-        """Take over what others have written meanwhile. Raises OSError and ValueError."""
+        """Load the changes that other agents have written meanwhile. Raises OSError and ValueError."""
         async with self._writing:
             if self._file is not None:
                 self.notes = await trio.to_thread.run_sync(self._read, self._file)
 
     async def note(self, identity: str, entry: KnownCertificate | None) -> None:
         """Store an entry, or delete it if it is None. Raises OSError."""
-        await self.change(lambda notes: notes.with_entry(identity, entry))
+        await self.change(lambda state: state.with_entry(identity, entry))
 
     async def amend(self, identity: str, **changes: Any) -> None:
-        """Change parts of an entry. Raises OSError."""
+        """Change fields of an existing entry. Raises OSError."""
         await self.note(identity, attrs.evolve(self.record[identity], **changes))
 
     async def claim(self, identity: str, certificate: Certificate) -> None:
         """Record that a certificate was first requested on this host, so that it may be deleted. Raises OSError."""
-        new = KnownCertificate(issuer=certificate.issuer, domain=certificate.domain, name=certificate.name)
-        await self.note(identity, attrs.evolve(self.record.get(identity, new), ours=True))
+        new_entry = KnownCertificate(issuer=certificate.issuer, domain=certificate.domain, name=certificate.name)
+        await self.note(identity, attrs.evolve(self.record.get(identity, new_entry), ours=True))
 
     async def change(self, change: Change, problems: list[str] | None = None) -> None:
-        """Change what is stored, as it is by now. Raises OSError, or adds it to `problems`: then the change counts."""
+        """Apply a change to the stored state.
+
+        A failed write raises OSError. If `problems` is given, the error is appended there instead, and the change takes
+        effect in memory until a later write succeeds.
+        """
         async with self._writing:
             changed = change(self.notes)
             if changed != self.notes and self._file is not None:
@@ -75,25 +83,28 @@ class StateFile:
             self.notes = changed
 
     def _read(self, file: Path) -> Notes:
-        return reduce(lambda notes, change: change(notes), self._unwritten, read_record(file.read_text(), this_host()))
+        state = read_record(file.read_text(), this_host())
+        for change in self._unwritten:
+            state = change(state)
+        return state
 
     def _write(self, file: Path, change: Change, otherwise: Notes) -> None:
-        """Change the record, or write `otherwise` if there is none that can be read."""
+        """Apply a change to the file under its lock, or write `fallback_state` if the file is missing or invalid."""
         try:
             make_folder(file.parent, self._folder_mode)
             with locked(file.parent):
                 try:
-                    notes = change(self._read(file))
+                    state = change(self._read(file))
                 except (FileNotFoundError, ValueError):
-                    notes = otherwise
-                write_whole(file, write_record(notes))
-        except OSError as error:  # on a full disk it names no file
+                    state = otherwise
+                write_whole(file, write_record(state))
+        except OSError as error:  # the error of a full disk names no file
             raise OSError(error.errno, error.strerror, error.filename or str(file)) from error
 
 
 @contextmanager
 def reported(problems: list[str]) -> Iterator[None]:
-    """Make a record that can't be written a problem of the run, which goes on."""
+    """Add a failed write of the state file to the run's `problems`, so that the run continues."""
     try:
         yield
     except OSError as error:
@@ -101,21 +112,21 @@ def reported(problems: list[str]) -> Iterator[None]:
 
 
 async def open_state_file(common: CommonSection, unwritten: list[Change] | None = None) -> StateFile:
-    """Read the record. An unreadable one is moved aside, logged, and treated as empty. Raises OSError."""
+    """Read the state file. An unreadable file is moved aside, logged, and treated as empty. Raises OSError."""
     file = common.certificate_dir and common.certificate_dir / RECORD
     state_file = StateFile(file, common.certificate_dir_perm, unwritten)
     try:
         await state_file.reread()
     except FileNotFoundError:
         pass
-    except (ValueError, PermissionError, IsADirectoryError) as error:  # root may have written it
+    except (ValueError, PermissionError, IsADirectoryError) as error:  # root may have written the file
         assert file is not None
-        aside = file.with_name(file.name + _ASIDE)
-        await trio.to_thread.run_sync(partial(file.replace, aside))
+        moved_path = file.with_name(file.name + _ASIDE)
+        await trio.to_thread.run_sync(partial(file.replace, moved_path))
         _log.warning(
             "the agent's state file is unreadable and was moved aside; certificates that it listed will not be deleted "
             "automatically. Delete any that you no longer need with `acme-manager-client delete`",
-            moved_to=str(aside),
+            moved_to=str(moved_path),
             err=str(error),
         )
     return state_file
