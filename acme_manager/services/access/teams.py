@@ -10,12 +10,12 @@ import trio
 from acme_manager.config.ui import OidcConfig, rights_of
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import OWNER, RESERVED
-from acme_manager.domain.complaints import Complaints
 from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern, matches
 from acme_manager.domain.request import listed
 from acme_manager.domain.session import Identity, LoginRights
 from acme_manager.domain.sizes import check_sizes
 from acme_manager.domain.team import Team
+from acme_manager.domain.validation_errors import Complaints
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import Owners
 from acme_manager.services.runtime.dependencies import Base

@@ -20,7 +20,6 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import OWNER, RESERVED, Certificate
-from acme_manager.domain.complaints import Complaints
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.names import bare_patterns
 from acme_manager.domain.patterns import check_effort, check_issuer_pattern, check_name_pattern
@@ -47,6 +46,7 @@ from acme_manager.domain.token import (
     token_from_json,
     with_validity_of,
 )
+from acme_manager.domain.validation_errors import Complaints
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.owners import Owners

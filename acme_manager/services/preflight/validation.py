@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from acme_manager.config.model import Common
 from acme_manager.domain.bulk_operation import Demands
 from acme_manager.domain.certificate import ASKED_FOR, Certificate, CertificateParams, quoted
-from acme_manager.domain.complaints import Complaints
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, check_csr, parse_csr, parse_key_type, same_key
 from acme_manager.domain.labels import check_labels, parse_labels
 from acme_manager.domain.names import Identifier, IdentifierType, check_one_challenge, parse_identifier, parse_san
@@ -24,6 +23,7 @@ from acme_manager.domain.restrictions import check_token_restrictions
 from acme_manager.domain.sizes import CERTIFICATE_KEY, CSR, KIB, NAMES_TEXT, check_sizes, size_of
 from acme_manager.domain.token import Token
 from acme_manager.domain.validation import check_csr_for_private_ca
+from acme_manager.domain.validation_errors import Complaints
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import Issuers
 
