@@ -1,6 +1,6 @@
-"""The tree of the package in docs/internals/architecture.md, as the code and its import contracts have it.
+"""Generates the table of packages in docs/internals/architecture.md from the code and its import contracts.
 
-`python -m scripts.architecture` says whether the page is right, `scripts/manuals` writes it.
+`python -m scripts.architecture` checks that the page is current, and `scripts/manuals` updates the page.
 """
 
 from __future__ import annotations
@@ -15,46 +15,47 @@ from scripts.manual import ROOT, Rows, with_tables
 
 PAGE = "docs/internals/architecture.md"
 _PACKAGE = ROOT / "acme_manager"
-_FILES = "Files that many use. Each opens with a line that says what it is"
+_PACKAGES_WITH_LISTED_SUBPACKAGES = {"services", "storage"}
 
 
-def tree(_present: Rows) -> Rows:
-    """Return a row for each place: its layer, what it is, and by which modules others enter it."""
+def build_package_table(_current_rows: Rows) -> Rows:
+    """Return a row for each package: its layer, its purpose, and the public modules that other packages may import."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    contracts = {contract["type"]: contract for contract in project["tool"]["importlinter"]["contracts"]}
-    order = contracts["layers"]
-    rooms = contracts["protected"]
-    rows = [["", "place", "is", "doors"]]
-    for number, layer in enumerate(order["layers"], 1):
-        names = layer.split(" | ")
-        if len(names) > 1 and not any((_PACKAGE / name).is_dir() for name in names):
-            rows.append([str(number), ", ".join(f"`{one}`" for one in names), _FILES, ""])
-            continue
-        for place in (place for name in names for place in _places(name)):
-            module = f"acme_manager.{place.replace('/', '.')}"
-            inside = [one.partition(f"-> {module}.")[2] for one in rooms["ignore_imports"]]
-            doors = [f"`{one}`" for one in inside if one and module in rooms["protected_modules"]]
-            rows.append([str(number) if place in names else "", f"`{place}`", _what(place), ", ".join(doors)])
+    contracts = project["tool"]["importlinter"]["contracts"]
+    layers = next(contract["layers"] for contract in contracts if contract.get("containers") == ["acme_manager"])
+    protection = next(contract for contract in contracts if contract["type"] == "protected")
+    rows = [["Layer", "Package", "Purpose", "Public modules"]]
+    for number, layer in enumerate(layers, 1):
+        for path in _list_layer_paths(layer):
+            module = f"acme_manager.{path.replace('/', '.')}"
+            public_modules = []
+            if module in protection["protected_modules"]:
+                imported = (rule.partition(f"-> {module}.")[2] for rule in protection["ignore_imports"])
+                public_modules = [f"`{name}`" for name in imported if name]
+            rows.append([str(number), f"`{path}`", _read_summary(path), ", ".join(public_modules)])
     return rows
 
 
-def _places(name: str) -> Iterator[str]:
-    """Yield a module or package, and the rooms in it that others see."""
-    yield name
-    if name in {"services", "storage"}:
-        yield from sorted(f"{name}/{one.parent.name}" for one in (_PACKAGE / name).glob("*/__init__.py"))
+def _list_layer_paths(layer: str) -> Iterator[str]:
+    """Yield the modules and packages of a layer, and the subpackages that the table lists."""
+    for name in layer.split(" | "):
+        yield name
+        if name in _PACKAGES_WITH_LISTED_SUBPACKAGES:
+            yield from sorted(f"{name}/{file.parent.name}" for file in (_PACKAGE / name).glob("*/__init__.py"))
 
 
-def _what(place: str) -> str:
-    """Return the first sentence of a module."""
-    module = _PACKAGE / place
-    text = (module / "__init__.py" if module.is_dir() else module.with_suffix(".py")).read_text(encoding="utf-8")
-    said = (ast.get_docstring(ast.parse(text)) or "").partition("\n\n")[0]
-    return re.split(r"\.(?:\s|$)", " ".join(said.split()))[0]
+def _read_summary(path: str) -> str:
+    """Return the first sentence of the docstring of a module or package."""
+    module = _PACKAGE / path
+    file = module / "__init__.py" if module.is_dir() else module.with_suffix(".py")
+    docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
+    first_paragraph = docstring.partition("\n\n")[0]
+    return re.split(r"\.(?:\s|$)", " ".join(first_paragraph.split()))[0]
 
 
-TABLES = {PAGE: {"The tree": tree}}
+TABLES = {PAGE: {"Packages": build_package_table}}
 
 if __name__ == "__main__":
     text = (ROOT / PAGE).read_text(encoding="utf-8")
-    sys.exit(None if text == with_tables(text, TABLES[PAGE]) else f"{PAGE} does not have the tree: run scripts/manuals")
+    if text != with_tables(text, TABLES[PAGE]):
+        sys.exit(f"the table of packages in {PAGE} is outdated: run scripts/manuals")

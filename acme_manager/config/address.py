@@ -1,4 +1,4 @@
-"""Addresses with a port, as flags and URLs have them."""
+"""Parsing and formatting of `host:port` addresses in flags and URLs."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ def parse_address(text: str, flag: str = LISTEN_ADDRESS) -> tuple[str | None, in
     Port 0 means any free port; on all interfaces that is IPv4 only, as each family would get a different port.
     """
     host, colon, port = text.rpartition(":")
-    bare = host.removeprefix("[").removesuffix("]")
-    bracketed = bare != host
+    unbracketed_host = host.removeprefix("[").removesuffix("]")
+    bracketed = unbracketed_host != host
     if not colon or not (port.isascii() and port.isdigit()) or int(port) > 65535 or (":" in host and not bracketed):
         raise wrong_flag(flag, f"'{text}' is not an address such as ':8989', 'host:8989' or '[::1]:8989'")
-    if not bare:
+    if not unbracketed_host:
         return (None, int(port)) if int(port) else ("0.0.0.0", 0)  # noqa: S104 no host means all interfaces
-    return bare, int(port)
+    return unbracketed_host, int(port)
 
 
 def split_server(text: str, usual: int) -> tuple[str, int]:
-    """Read `host`, `host:port`, `v6`, `[v6]` or `[v6]:port`; without a port, it is the usual one. Raises ValueError."""
+    """Parse `host`, `host:port`, `v6`, `[v6]` or `[v6]:port` into a host and a port. Raises ValueError."""
     match = _SERVER.fullmatch(text)
     port = int(match["port"] or usual) if match else 0
     if match is None or not 0 < port < 65536:

@@ -21,11 +21,11 @@ from acme_manager.domain.sanitize import holds_private_key
 from acme_manager.errors import Complaint, ConfigInvalid
 from acme_manager.util.files import in_utf8, unreadable
 
-_QUOTED = r"('.'|'<[a-z ]+>')|'[^']+'|\"[^\"]{2,}\""  # first what YAML quotes of its own
+_QUOTED = r"('.'|'<[a-z ]+>')|'[^']+'|\"[^\"]{2,}\""  # the first group matches YAML's own quotations
 
 _ODD_SPACES = {"\xa0": "a no-break space", "\u3000": "an ideographic space"}
 _MISPLACED = re.compile(r"(?: |- )*(?:[\w.-]+:|-)?([\xa0\u3000])")
-"""An odd space where YAML needs a common one. YAML takes it for a letter, and often fails only at the next line."""
+"""Matches a Unicode space where YAML needs a normal space. YAML reads a letter there, and often fails a line later."""
 
 PASTED_KEY = "contains a private key, which does not belong in this setting: remove the key"
 
@@ -35,9 +35,9 @@ Steps = tuple[str | int, ...]
 
 @attrs.frozen
 class Document:
-    """A file: its content, the line numbers of its values, errors about duplicate keys, and its text as it is.
+    """A parsed YAML file: its content, the line numbers of its values, errors about duplicate keys, and its bytes.
 
-    `numbers` has whole numbers as they were written: YAML reads 0400 as 256.
+    `number_literals` has the integers as they were written, because YAML reads 0400 as 256.
     """
 
     content: Any = attrs.field(repr=False)
@@ -48,7 +48,7 @@ class Document:
 
     @property
     def ended(self) -> bool:
-        """Whether the last line has a line break. One that has lost it may have been cut off."""
+        """True if the last line has a line break. A file without a final line break may be truncated."""
         return self.raw.endswith(b"\n")
 
     def digest(self, *without: str) -> str:
@@ -59,9 +59,9 @@ class Document:
         return hashlib.sha256(raw).hexdigest()
 
     def complaint(self, steps: Steps, message: str) -> Complaint:
-        """Return an error about a value, with its line; for a missing value, that of the section it belongs to.
+        """Return an error about a value, with the line number of the value or, if the value is missing, of its section.
 
-        Messages quote wrong values, but never a private key.
+        Messages quote invalid values, but never a private key.
         """
         if holds_private_key(message):
             message = PASTED_KEY
@@ -81,7 +81,7 @@ class Reading:
         self.complaints.append(self.document.complaint(steps, message))
 
     def mapping(self, steps: Steps, raw: Any) -> dict[Any, Any]:
-        """Return a mapping; a missing one is empty. Anything else is an error."""
+        """Return `raw` as a mapping, which is empty if the value is missing. Record an error for any other type."""
         if raw is not None and not isinstance(raw, dict):
             self.complain(steps, f"must be a mapping (lines of 'key: value'), not {kind_of(raw)}")
             return {}
@@ -89,7 +89,7 @@ class Reading:
 
 
 def dotted(steps: Steps) -> str:
-    """Return a path as people write it: `common.plugins[0].path`."""
+    """Format a key path for messages, such as `common.plugins[0].path`."""
     text = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
     return text.removeprefix(".")
 
@@ -99,9 +99,9 @@ def read_document(path: Path, flag: str) -> Document:
     try:
         return _parse(in_utf8(path.read_bytes()))
     except OSError as error:
-        init = f"acme-manager-server init -{flag}={quote(str(path))}"
-        writer = "" if flag.startswith("client") else f", or create the file with `{init}`"
-        remedy = "" if isinstance(error, PermissionError) else f"; set the path with -{flag}{writer}"
+        init_command = f"acme-manager-server init -{flag}={quote(str(path))}"
+        init_hint = "" if flag.startswith("client") else f", or create the file with `{init_command}`"
+        remedy = "" if isinstance(error, PermissionError) else f"; set the path with -{flag}{init_hint}"
         reason = f"{unreadable(error)}{remedy}"
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
@@ -119,29 +119,29 @@ def read_document(path: Path, flag: str) -> Document:
 def _parse(raw: bytes) -> Document:
     loader = _Loader(raw.decode("utf-8-sig"))
     node = loader.get_single_node()
-    walk = _Walk()
-    walk.visit(node, ())
+    collector = _Walk()
+    collector.visit(node, ())
     content = None if node is None else loader.construct_document(node)
-    return Document(content, walk.lines, tuple(walk.doubled), raw, walk.numbers)
+    return Document(content, collector.lines, tuple(collector.doubled), raw, collector.numbers)
 
 
 class _Loader(yaml.SafeLoader):
-    """Takes a block (`|`) of a single line without the line break after it, which nobody means."""
+    """A safe YAML loader that strips the unintended final line break from a block scalar (`|`) of a single line."""
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
             return super().construct_object(node, deep)
         except (ValueError, TypeError, ArithmeticError, LookupError, AttributeError):
-            told = (
+            message = (
                 "a value looks like a date or a number but is not valid: correct the value, or put it in quotes if "
                 "it is text"
             )
-            raise yaml.constructor.ConstructorError(None, None, told, node.start_mark) from None
+            raise yaml.constructor.ConstructorError(None, None, message, node.start_mark) from None
 
     def construct_scalar(self, node: yaml.ScalarNode | yaml.MappingNode) -> Any:
         value = super().construct_scalar(node)
-        block = isinstance(node, yaml.ScalarNode) and node.style in {"|", ">"}
-        return value.strip("\n") if block and "\n" not in value.strip("\n") else value
+        is_block = isinstance(node, yaml.ScalarNode) and node.style in {"|", ">"}
+        return value.strip("\n") if is_block and "\n" not in value.strip("\n") else value
 
 
 @attrs.define(eq=False)
@@ -158,20 +158,20 @@ class _Walk:
             return
         self._seen.add(id(node))
         if isinstance(node, yaml.SequenceNode):
-            for index, inner in enumerate(node.value):
-                self._note(steps, index, inner.start_mark.line, inner)
+            for index, item in enumerate(node.value):
+                self._note(steps, index, item.start_mark.line, item)
         elif isinstance(node, yaml.MappingNode):
-            first: dict[str, int] = {}
+            first_line_by_key: dict[str, int] = {}
             for key, value in node.value:
                 if not isinstance(key, yaml.ScalarNode) or key.tag == "tag:yaml.org,2002:merge":
                     continue
                 line = key.start_mark.line
-                if key.value in first:
-                    where = f"first on line {first[key.value] + 1}, again on line {line + 1}"
+                if key.value in first_line_by_key:
+                    locations = f"first on line {first_line_by_key[key.value] + 1}, again on line {line + 1}"
                     self.doubled.append(
-                        Complaint(dotted((*steps, key.value)), f"is set twice: {where}. Remove one of the two")
+                        Complaint(dotted((*steps, key.value)), f"is set twice: {locations}. Remove one of the two")
                     )
-                first.setdefault(key.value, line)
+                first_line_by_key.setdefault(key.value, line)
                 self._note(steps, key.value, line, value)
 
     def _note(self, steps: Steps, step: str | int, line: int, node: yaml.Node) -> None:
@@ -183,19 +183,19 @@ class _Walk:
 
 def _without_values(error: yaml.MarkedYAMLError) -> str:
     """Return YAML's error message without the part of the file that it quotes, which may be a secret."""
-    said = ", ".join(filter(None, (error.context, error.problem)))
+    message = ", ".join(filter(None, (error.context, error.problem)))
     mark = error.problem_mark or error.context_mark
-    if repr("\t") in said:
-        said = "a tab where only spaces are allowed"
-    if repr("`") in said:
-        said = "a value can't begin with `. If you pasted a code block, remove its ``` lines"
-    where = f" (line {mark.line + 1}, column {mark.column + 1})" if mark else ""
+    if repr("\t") in message:
+        message = "a tab where only spaces are allowed"
+    if repr("`") in message:
+        message = "a value can't begin with `. If you pasted a code block, remove its ``` lines"
+    location = f" (line {mark.line + 1}, column {mark.column + 1})" if mark else ""
     lines = mark.buffer.splitlines()[: mark.line + 1] if mark and mark.buffer else []
     for number, line in list(enumerate(lines, 1))[-2:]:
-        if found := _MISPLACED.match(line):
-            said = f"{_ODD_SPACES[found[1]]} where only a normal space is allowed"
-            where = f" (line {number}, column {found.end()})"
-    hint = "; replace any placeholder {{…}} with the actual value" if "unhashable" in said else ""
-    if re.search("alias|anchor|the tag|cannot start", said):
+        if match := _MISPLACED.match(line):
+            message = f"{_ODD_SPACES[match[1]]} where only a normal space is allowed"
+            location = f" (line {number}, column {match.end()})"
+    hint = "; replace any placeholder {{…}} with the actual value" if "unhashable" in message else ""
+    if re.search("alias|anchor|the tag|cannot start", message):
         hint = "; a value that begins with *, &, !, % or @ must be in quotes"
-    return f"is not valid YAML: {re.sub(_QUOTED, lambda one: one[1] or '…', said)}{where}{hint}"
+    return f"is not valid YAML: {re.sub(_QUOTED, lambda quotation: quotation[1] or '…', message)}{location}{hint}"

@@ -37,15 +37,18 @@ class DotenvInvalid(ValueError):
 
 
 class Variables(dict[str, str]):
-    """The variables of a file. `unset` has those that a value refers to although nothing sets them before it."""
+    """The variables of a `.env` file, and the references in their values to variables that were not set before."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.unset: list[tuple[str, str]] = []  # the variable with the value, and the one that it refers to
+        self.unset: list[tuple[str, str]] = []  # (referring variable, undefined variable)
 
 
 def read(path: Path, *, literal: bool = False) -> Variables:
-    """Read a file, completely or not at all; `literal`: like systemd, which replaces nothing. Raises as `parse`."""
+    """Read a `.env` file, completely or not at all. Raises DotenvInvalid.
+
+    With `literal`, variables in values are not expanded, as in systemd.
+    """
     try:
         text = read_text(path)
         return parse(_DOLLAR.sub(r"\\$", text) if literal else text)
@@ -55,7 +58,7 @@ def read(path: Path, *, literal: bool = False) -> Variables:
 
 
 def overlay(process: Mapping[str, str], file: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the variables of both; those of the process take precedence over those in the file, if there is one."""
+    """Merge the variables of the process and of the file. The variables of the process take precedence."""
     return {**(file or {}), **{name: value for name, value in process.items() if not _is_of_a_service(name, value)}}
 
 
@@ -72,13 +75,13 @@ def parse(text: str) -> Variables:
     """
     text = text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")
     values = Variables()
-    at = _skip(text, 0)
-    while at < len(text):
-        key = _KEY.match(text, at)
+    position = _skip(text, 0)
+    while position < len(text):
+        key = _KEY.match(text, position)
         if key is None:
-            raise DotenvInvalid("expected KEY=VALUE, with a key of letters, digits and _ . -", _line(text, at))
-        values[key[1]], at = _value(text, key, values)
-        at = _skip(text, at)
+            raise DotenvInvalid("expected KEY=VALUE, with a key of letters, digits and _ . -", _line(text, position))
+        values[key[1]], position = _value(text, key, values)
+        position = _skip(text, position)
     return values
 
 
@@ -92,8 +95,8 @@ def assignment(name: str, value: str) -> str:
 
 def _skip(text: str, at: int) -> int:
     """Return where the next assignment starts, after whitespace, empty lines and comments."""
-    found = _SKIPPED.match(text, at)
-    return found.end() if found else at
+    match = _SKIPPED.match(text, at)
+    return match.end() if match else at
 
 
 def _line(text: str, at: int) -> int:
@@ -102,28 +105,28 @@ def _line(text: str, at: int) -> int:
 
 def _value(text: str, key: re.Match[str], earlier: Variables) -> tuple[str, int]:
     """Return the value after a key, and where it ends."""
-    at = key.end()
-    quote = text[at : at + 1]
+    position = key.end()
+    quote = text[position : position + 1]
     if quote in _QUOTED:
-        found = _QUOTED[quote].match(text, at)
-        if found is None:
-            raise DotenvInvalid(f"the value of {key[1]} is missing its closing {quote}", _line(text, at))
-        plain = found[1] if quote == "'" else _ESCAPE.sub(lambda one: _ESCAPED.get(one[1], one[1]), found[1])
+        match = _QUOTED[quote].match(text, position)
+        if match is None:
+            raise DotenvInvalid(f"the value of {key[1]} is missing its closing {quote}", _line(text, position))
+        plain = match[1] if quote == "'" else _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[1], escape[1]), match[1])
         value = plain if quote == "'" else _expand(plain, key[1], earlier)
-        return value, found.end()
+        return value, match.end()
     # A '#' directly after '=' is part of the value; after whitespace, it starts a comment.
-    line = _UNQUOTED.match(text, at)
-    end = line.end() if line else at
-    return _expand(_COMMENT.sub("", key[2] + text[at:end]).strip(_BLANK), key[1], earlier), end
+    line = _UNQUOTED.match(text, position)
+    end = line.end() if line else position
+    return _expand(_COMMENT.sub("", key[2] + text[position:end]).strip(_BLANK), key[1], earlier), end
 
 
 def _expand(value: str, key: str, earlier: Variables) -> str:
     """Replace variables by their values; `\\$` is a literal dollar sign."""
 
-    def replace(found: re.Match[str]) -> str:
-        name = found[1] or found[2]
+    def substitute_variable(match: re.Match[str]) -> str:
+        name = match[1] or match[2]
         if name and name not in earlier:
             earlier.unset.append((key, name))
         return earlier.get(name, "") if name else "$"
 
-    return _VARIABLE.sub(replace, value)
+    return _VARIABLE.sub(substitute_variable, value)

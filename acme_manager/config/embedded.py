@@ -1,4 +1,4 @@
-"""`storage.embedded`: the secret that everything else about it follows from, and how our own client reaches it."""
+"""The section `storage.embedded`, and the storage secret from which all keys of embedded storage are derived."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ class StorageSecret:
             return cls(content)
         value = from_base64(unwrapped(in_utf8(content).decode(errors="replace")))
         if len(value) != _LENGTH:
-            how = "copy the secret from another node, or generate a secret for new storage: openssl rand -base64 32"
-            raise ValueError(f"must be 32 bytes, raw or in base64; {how}")
+            remedy = "copy the secret from another node, or generate a secret for new storage: openssl rand -base64 32"
+            raise ValueError(f"must be 32 bytes, raw or in base64; {remedy}")
         return cls(value)
 
 
@@ -67,7 +67,7 @@ class EmbeddedConfig:
 
     path: Annotated[Path, _folder] = Path("/var/lib/acme-manager/storage")
     secret_file: Path | None = None  # or the variable, or systemd's credential
-    previous_secret_file: Path | None = None  # the secret before, while it is changed
+    previous_secret_file: Path | None = None  # the old secret, during a rotation
     # Addresses of all nodes; empty: this one, and those of -ring.join-members.
     members: Annotated[tuple[str, ...], _members] = ()
     # Where the other nodes' OpenBaos reach this one's; `port` + 1 is for Raft.
@@ -75,12 +75,12 @@ class EmbeddedConfig:
     snapshot_path: Annotated[Path | None, _folder] = None  # folder for regular snapshots of the whole storage
     snapshot_interval: Duration = 86400.0
     snapshot_keep: Annotated[int, readers.whole(1, 10_000)] = 7
-    secret: StorageSecret | None = None  # None: no source has one
+    secret: StorageSecret | None = None  # None if no source provides a secret
     previous_secret: StorageSecret | None = None
 
     @property
     def socket(self) -> Path:
-        """Where this node's OpenBao answers."""
+        """The path of the Unix socket on which this node's OpenBao listens."""
         return self.path / SOCKET
 
 
@@ -89,7 +89,7 @@ def _folder(value: Any) -> Path:
 
 
 def _members(value: Any) -> tuple[str, ...]:
-    return tuple(sorted(_host(readers.text(one)) for one in readers.entries(value)))
+    return tuple(sorted(_host(readers.text(entry)) for entry in readers.entries(value)))
 
 
 def _host(text: str) -> str:
@@ -105,7 +105,7 @@ NOT_IN_FILE: Mapping[type, set[str]] = {EmbeddedConfig: {"secret", "previous_sec
 
 
 def read_previous(file: Path | None) -> StorageSecret | None:
-    """Return the secret before the present one, if its file is there: only a change needs it. Raises ValueError."""
+    """Return the previous storage secret, or None without its file, which only a rotation needs. Raises ValueError."""
     try:
         return StorageSecret.read(file.read_bytes()) if file else None
     except FileNotFoundError:
@@ -116,10 +116,10 @@ def read_previous(file: Path | None) -> StorageSecret | None:
 
 def find_secret(file: Path | None, environ: Mapping[str, str]) -> StorageSecret | None:
     """Return the secret from its only source; None if there is none. Raises ValueError, which names the sources."""
-    found = dict(_sources(file, environ))
-    if len(found) > 1:
-        raise ValueError(f"the storage secret is set in several places; keep only one of: {', '.join(found)}")
-    for source, content in found.items():
+    sources = dict(_sources(file, environ))
+    if len(sources) > 1:
+        raise ValueError(f"the storage secret is set in several places; keep only one of: {', '.join(sources)}")
+    for source, content in sources.items():
         try:
             return StorageSecret.read(content if isinstance(content, bytes) else content.read_bytes())
         except OSError as error:
@@ -135,5 +135,5 @@ def _sources(file: Path | None, environ: Mapping[str, str]) -> Iterator[tuple[st
     if environ.get(VARIABLE):
         yield f"the variable {VARIABLE}", environ[VARIABLE].encode()
     credential = Path(environ.get(_FILES_BY_SYSTEMD) or os.devnull, CREDENTIAL)
-    if os.path.exists(credential):  # noqa: PTH110 Path raises an error where systemd lets nobody look
+    if os.path.exists(credential):  # noqa: PTH110 Path raises an error where systemd denies access
         yield f"systemd's credential {CREDENTIAL}", credential

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 def read_dns(environ: Mapping[str, str], complaints: list[Complaint]) -> DnsConfig:
-    """Read the DNS settings. Errors are added to `complaints`, and the result has the defaults instead."""
+    """Read the DNS settings. An invalid value is added to `errors`, and replaced by its default."""
     defaults = DnsConfig()
     reader = _Reader(environ, complaints)
     propagation_wait = reader.read(_PREFIX + "PROPAGATIONWAIT", readers.seconds(0, 3600), defaults.propagation_wait)
@@ -51,7 +51,7 @@ def read_dns(environ: Mapping[str, str], complaints: list[Complaint]) -> DnsConf
 
 
 def unusable_roots(environ: Mapping[str, str]) -> Iterator[Complaint]:
-    """Yield what is wrong with the CAs to trust for issuers: without them, none is trusted."""
+    """Yield an error for each unusable file in `LEGO_CA_CERTIFICATES`. With such a file, no issuer is trusted."""
     for file in filter(None, environ.get("LEGO_CA_CERTIFICATES", "").split(os.pathsep)):
         if problem := ca_file_problem(file):
             yield Complaint("LEGO_CA_CERTIFICATES", f"must list files with CA certificates; '{file}' {problem}")
@@ -60,17 +60,19 @@ def unusable_roots(environ: Mapping[str, str]) -> Iterator[Complaint]:
 def with_vault_variables(
     vault: VaultConfig, environ: Mapping[str, str], complaints: list[Complaint], objections: list[Complaint]
 ) -> VaultConfig:
-    """Add the variables of OpenBao's and Vault's own clients; `ca_file` in the file takes precedence over theirs.
+    """Apply the variables of OpenBao's and Vault's own clients. `ca_file` in the configuration takes precedence.
 
-    A `BAO_*` that can't be used is only an objection: earlier versions ignored them all.
+    An invalid `BAO_*` variable is only a warning, because earlier releases ignored these variables.
     """
 
-    def read(name: str, parse: Callable[[str], T], default: T) -> T:
-        new = name.startswith("BAO_")
-        return _Reader(environ, objections if new else complaints).read(name, parse, default, file=False)
+    def read_variable(name: str, parse: Callable[[str], T], default: T) -> T:
+        only_warn = name.startswith("BAO_")
+        return _Reader(environ, objections if only_warn else complaints).read(name, parse, default, file=False)
 
-    ca_file = vault.ca_file or read(_vault_variable("CACERT", environ), readers.certificates, None)
-    return attrs.evolve(vault, ca_file=ca_file, namespace=read(_vault_variable("NAMESPACE", environ), _namespace, ""))
+    ca_file = vault.ca_file or read_variable(_vault_variable("CACERT", environ), readers.certificates, None)
+    return attrs.evolve(
+        vault, ca_file=ca_file, namespace=read_variable(_vault_variable("NAMESPACE", environ), _namespace, "")
+    )
 
 
 def with_vault_address(section: Any, environ: Mapping[str, str]) -> Any:
@@ -80,7 +82,7 @@ def with_vault_address(section: Any, environ: Mapping[str, str]) -> Any:
 
 
 def _vault_variable(name: str, environ: Mapping[str, str]) -> str:
-    """Return the variable that applies: a `BAO_*` that is set, even to nothing, as in OpenBao's clients."""
+    """Return `BAO_<name>` if that variable is set, even if empty, as OpenBao's clients do; otherwise `VAULT_<name>`."""
     return f"BAO_{name}" if f"BAO_{name}" in environ else f"VAULT_{name}"
 
 

@@ -40,9 +40,10 @@ _KINDS: Mapping[type, FlagType] = {
 
 
 class Flag(msgspec.Struct, frozen=True, kw_only=True):
-    """One flag. `low` and `high` limit a number, and `low` a text's length; durations are in seconds.
+    """The declaration of a command-line flag.
 
-    `common` ones are in the short help. Each node has its `own` value of some: `join` does not bring it there.
+    `low` and `high` limit a number, and `low` also the length of a text. Durations are in seconds. `common` flags
+    appear in the short help. `own` flags have a different value on each node, so `join` does not copy them.
     """
 
     name: str
@@ -55,7 +56,7 @@ class Flag(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def kind(self) -> FlagType:
-        """The type, which is that of the default."""
+        """The type of the flag, which follows from the type of its default."""
         return _KINDS[type(self.default)]
 
 
@@ -67,7 +68,7 @@ def go_boolean(value: str) -> bool:
 
 
 def flag(name: str, default: FlagValue, help: str, *, common: bool = True, **more: Any) -> Any:
-    """Return a field for a class of flags, with the flag's default. `more` are other fields of Flag."""
+    """Return a field for a class of flags, with the flag's default. `options` are further fields of Flag."""
     declared = Flag(name=name, default=default, help=help, common=common, **more)
     return attrs.field(default=default, metadata={"flags": (declared,)})
 
@@ -87,11 +88,10 @@ def as_fields(declared_in: type[attrs.AttrsInstance], given: Mapping[str, FlagVa
     """Convert values by flag name to arguments for the class that declares the flags."""
     arguments: dict[str, Any] = {}
     for field in attrs.fields(declared_in):
-        values = {one.name: given.get(one.name, one.default) for one in field.metadata["flags"]}
+        values = {declared.name: given.get(declared.name, declared.default) for declared in field.metadata["flags"]}
         prefix = field.metadata.get("prefix")
-        arguments[field.name] = (
-            next(iter(values.values()))
-            if prefix is None
-            else {name.removeprefix(prefix): value for name, value in values.items()}
-        )
+        if prefix is None:
+            arguments[field.name] = next(iter(values.values()))
+        else:
+            arguments[field.name] = {name.removeprefix(prefix): value for name, value in values.items()}
     return arguments

@@ -103,9 +103,9 @@ def without_effect(given: Mapping[str, FlagValue]) -> list[str]:
         message = "isn't supported: remove this flag, and set common.ring_keys to encrypt gossip between nodes"
         raise wrong_flag(f"-{PREFIX}tls-enabled", message)
     return [
-        f"-{one.name}"
-        for one in MEMBERLIST_FLAGS
-        if one.help.endswith(_NO_EFFECT) and given[one.name.removeprefix(PREFIX)] != one.default
+        f"-{declared.name}"
+        for declared in MEMBERLIST_FLAGS
+        if declared.help.endswith(_NO_EFFECT) and given[declared.name.removeprefix(PREFIX)] != declared.default
     ]
 
 

@@ -59,7 +59,7 @@ class S3Config:
 HttpStoreConfig = WebrootConfig | MemcachedConfig | S3Config
 
 OWN = (STORED_BUILTIN, "tls-alpn-01")
-"""What every node answers itself."""
+"""The values of `http_challenge` for which the nodes answer challenges themselves."""
 
 STORES: Mapping[str, type[HttpStoreConfig]] = {"webroot": WebrootConfig, "memcached": MemcachedConfig, "s3": S3Config}
 NEEDED = {"webroot": "roots", "memcached": "servers", "s3": "bucket"}
@@ -88,10 +88,10 @@ def parse_server(text: str) -> Server:
 
 
 def _several(value: Any, what: str) -> list[str]:
-    found = value if isinstance(value, list) else str(readers.text(value)).split(",")
-    if not found:
+    entries = value if isinstance(value, list) else str(readers.text(value)).split(",")
+    if not entries:
         raise ValueError(f"must be {what}, or a list of them")
-    return [readers.filled(one) for one in found]
+    return [readers.filled(entry) for entry in entries]
 
 
 def _roots(value: Any) -> tuple[Path, ...]:
@@ -116,12 +116,12 @@ def _endpoint(value: Any) -> str:
 
 
 def _matching(pattern: str, what: str) -> Reader:
-    def read(value: Any) -> str:
+    def read_matching_string(value: Any) -> str:
         if not re.fullmatch(pattern, readers.text(value)):
             raise ValueError(f"must be {what}")
         return str(value)
 
-    return read
+    return read_matching_string
 
 
 def _prefix(value: Any) -> str:

@@ -12,34 +12,36 @@ from acme_manager.config.model import ApiKey
 from acme_manager.domain.times import milliseconds
 
 
-# Storage says which API keys were replaced. Every node goes by that, whichever of them its own file has.
+# Storage records which API keys were replaced. Every node applies these records, whichever key its own file contains.
 class Replacement(msgspec.Struct, frozen=True):
-    """What took the place of a key, and until when that one goes on (Unix milliseconds). Keys are hashes."""
+    """The hash of the key that replaced an API key, and until when the old key stays valid (Unix milliseconds)."""
 
     new: str
     until: int
 
 
 Replaced = Mapping[str, Replacement]
-"""Replacements by the old key."""
+"""Replacements by the hash of the old key."""
 
 
 def valid_keys(configured: Sequence[ApiKey], replaced: Replaced, at: datetime) -> tuple[ApiKey, ...]:
-    """Return the keys that open the API: of each in the configuration the newest, and what still goes on beside it."""
+    """Return the valid API keys: the newest successor of each configured key, and old keys in their grace period."""
     if not replaced:
         return tuple(configured)
-    found = []
+    keys = []
     for key in configured:
         newest = newest_of(key.hash, replaced)
         older = (
-            old for old, one in replaced.items() if one.until > milliseconds(at) and newest_of(old, replaced) == newest
+            old
+            for old, replacement in replaced.items()
+            if replacement.until > milliseconds(at) and newest_of(old, replaced) == newest
         )
-        found += [attrs.evolve(key, hash=hash) for hash in (newest, *older)]
-    return tuple(found)
+        keys += [attrs.evolve(key, hash=hash) for hash in (newest, *older)]
+    return tuple(keys)
 
 
 def newest_of(hash: str, replaced: Replaced) -> str:
-    """Return what a key was replaced by in the end."""
+    """Return the hash of the last successor of a key, or its own hash if the key was never replaced."""
     seen = {hash}
     while hash in replaced and replaced[hash].new not in seen:
         hash = replaced[hash].new
@@ -48,17 +50,18 @@ def newest_of(hash: str, replaced: Replaced) -> str:
 
 
 def with_replacement(replaced: Replaced, *, old: str, new: str, until: datetime | None) -> Replaced:
-    """Return the replacements with one more; without `until`, the old key ends at once.
+    """Return the replacements with one added. Without `until`, the old key expires immediately.
 
-    Of a key that is replaced again, only the last one goes on.
+    If a key is replaced repeatedly, only its latest predecessor keeps a grace period.
     """
     newest = newest_of(old, replaced)
     before = {
-        hash: Replacement(new, 0) if newest_of(hash, replaced) == newest else one for hash, one in replaced.items()
+        hash: Replacement(new, 0) if newest_of(hash, replaced) == newest else replacement
+        for hash, replacement in replaced.items()
     }
     return {**before, newest: Replacement(new, milliseconds(until) if until else 0)}
 
 
 def ended(replaced: Replaced) -> Replaced:
-    """Return the replacements without any key that still goes on."""
-    return {old: Replacement(one.new, 0) for old, one in replaced.items()}
+    """Return the replacements with all old keys expired."""
+    return {old: Replacement(replacement.new, 0) for old, replacement in replaced.items()}

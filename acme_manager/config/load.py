@@ -1,4 +1,4 @@
-"""Loads a configuration, at the start and while the server runs: completely or not at all, with all errors at once."""
+"""Loads the server's configuration, at startup and on reload: completely or not at all, reporting all errors together."""
 
 from __future__ import annotations
 
@@ -50,41 +50,48 @@ _SECTIONS = ("common", "issuer", "storage", "dns_credentials", "dns_zones", "ui"
 def load(
     config_path: str | Path, environ: Mapping[str, str], *, allow_unverified_plugins: bool = False, strict: bool = False
 ) -> Config:
-    """Read `config.yml` and the settings in variables. Raises ConfigInvalid with all errors.
+    """Read `config.yml` and the settings in environment variables. Raises ConfigInvalid with all errors.
 
-    A plugin whose file has changed, and a missing file with CAs, are errors only if `strict`: a server starts without
-    them. This only reads files.
+    A plugin whose file has changed and a missing CA file are errors only if `strict`, because a server can start
+    without them. This function only reads files.
     """
-    reading = _Reading(read_document(Path(config_path), "config-path"))
-    top = reading.known((), reading.document.content, _SECTIONS)
+    context = _Reading(read_document(Path(config_path), "config-path"))
+    sections = context.known((), context.document.content, _SECTIONS)
     check = partial(_check_common, allow_unverified_plugins=allow_unverified_plugins, strict=strict)
-    common = reading.section(("common",), top.get("common"), Common, check)
-    listed = top.get("issuer")
-    if listed is None or listed == {}:
-        reading.complain(
+    common = context.section(("common",), sections.get("common"), Common, check)
+    raw_issuers = sections.get("issuer")
+    if raw_issuers is None or raw_issuers == {}:
+        context.complain(
             ("issuer",),
             "is empty: configure at least one CA in this section, for example letsencrypt with its 'ca_dir_url'",
         )
-    others = listed if isinstance(listed, dict) else {}
-    issuers = _named(reading, "issuer", listed, IssuerConfig, lambda name, raw: _check_issuer(name, raw, others))
-    unused: list[Complaint] = []
-    vault, embedded = _storage(reading, top.get("storage"), environ, unused)
-    credentials = _named(reading, "dns_credentials", top.get("dns_credentials"), DnsCredentials, _check_dns_credentials)
-    zones = _named(reading, "dns_zones", top.get("dns_zones"), DnsZone, _check_dns_zone)
-    ui = reading.section(("ui",), top.get("ui"), UiConfig, _check_ui)
-    acme_server = reading.section(
-        ("acme_server",), top.get("acme_server"), AcmeServerConfig, lambda raw: _check_acme_server(raw, others)
+    issuers_by_name = raw_issuers if isinstance(raw_issuers, dict) else {}
+    issuers = _named(
+        context, "issuer", raw_issuers, IssuerConfig, lambda name, raw: _check_issuer(name, raw, issuers_by_name)
     )
-    tls = reading.section(("tls",), top.get("tls"), TlsConfig, lambda raw: _check_tls(raw, others))
-    dns = read_dns(environ, reading.complaints)
-    (reading.complaints if strict else unused).extend(unusable_roots(environ))
-    for steps, file in trusted_files(issuers, ui) if strict else ():
+    warnings: list[Complaint] = []
+    vault, embedded = _storage(context, sections.get("storage"), environ, warnings)
+    credentials = _named(
+        context, "dns_credentials", sections.get("dns_credentials"), DnsCredentials, _check_dns_credentials
+    )
+    zones = _named(context, "dns_zones", sections.get("dns_zones"), DnsZone, _check_dns_zone)
+    ui = context.section(("ui",), sections.get("ui"), UiConfig, _check_ui)
+    acme_server = context.section(
+        ("acme_server",),
+        sections.get("acme_server"),
+        AcmeServerConfig,
+        lambda raw: _check_acme_server(raw, issuers_by_name),
+    )
+    tls = context.section(("tls",), sections.get("tls"), TlsConfig, lambda raw: _check_tls(raw, issuers_by_name))
+    dns = read_dns(environ, context.complaints)
+    (context.complaints if strict else warnings).extend(unusable_roots(environ))
+    for key_path, file in trusted_files(issuers, ui) if strict else ():
         try:
             certificates(str(file))
         except ValueError as error:
-            reading.complain(steps, str(error))
-    if reading.complaints or not (common and vault and ui and acme_server and tls):
-        raise ConfigInvalid(str(config_path), reading.complaints)
+            context.complain(key_path, str(error))
+    if context.complaints or not (common and vault and ui and acme_server and tls):
+        raise ConfigInvalid(str(config_path), context.complaints)
     config = Config(
         common=common,
         issuers=issuers,
@@ -96,21 +103,21 @@ def load(
         acme_server=acme_server,
         tls=tls,
         environ={name: value for name, value in environ.items() if name != STORAGE_SECRET},
-        digest=reading.document.digest(vault.secret_id, *(one.hash for one in common.administrators)),
+        digest=context.document.digest(vault.secret_id, *(api_key.hash for api_key in common.administrators)),
     )
-    found = (reading.document.complaint(*problem) for problem in objections(reading.document, config))
-    open_to_all = exposed([Path(config_path)] if has_secrets(reading.document.content) else [], SERVICE)
-    return attrs.evolve(config, objections=(*found, *unused), exposed=tuple(open_to_all))
+    value_warnings = (context.document.complaint(*problem) for problem in objections(context.document, config))
+    exposed_files = exposed([Path(config_path)] if has_secrets(context.document.content) else [], SERVICE)
+    return attrs.evolve(config, objections=(*value_warnings, *warnings), exposed=tuple(exposed_files))
 
 
 def _storage(
     reading: _Reading, raw: Any, environ: Mapping[str, str], unused: list[Complaint]
 ) -> tuple[VaultConfig | None, EmbeddedConfig | None]:
-    """Read `storage`. Embedded storage is reached like a Vault of one's own."""
+    """Read `storage`. Embedded storage also gets a VaultConfig, because it is accessed like an external Vault."""
     storage = reading.known(("storage",), raw, ("vault", "embedded"))
     if storage.get("embedded") is None:
-        address = with_vault_address(storage.get("vault"), environ)
-        vault = reading.section(("storage", "vault"), address, VaultConfig, partial(_waits, section=VaultConfig))
+        raw_vault = with_vault_address(storage.get("vault"), environ)
+        vault = reading.section(("storage", "vault"), raw_vault, VaultConfig, partial(_waits, section=VaultConfig))
         return vault and with_vault_variables(vault, environ, reading.complaints, unused), None
     if storage.get("vault") is not None:
         reading.complain(
@@ -143,25 +150,25 @@ def _named(
     check: Callable[[str, dict[Any, Any]], Iterable[Problem]],
 ) -> dict[str, T]:
     """Read sections of the same kind, each with its own name."""
-    found = {}
-    for name, inner in reading.mapping((section,), raw).items():
-        steps: Steps = (section, str(name))
+    sections = {}
+    for name, raw_section in reading.mapping((section,), raw).items():
+        key_path: Steps = (section, str(name))
         if not isinstance(name, str):
-            reading.complain(steps, f"must be text, but YAML reads it as {kind_of(name)}: put it in quotes")
+            reading.complain(key_path, f"must be text, but YAML reads it as {kind_of(name)}: put it in quotes")
             continue
-        value = reading.section(steps, inner, kind, partial(check, name), name=name)
+        value = reading.section(key_path, raw_section, kind, partial(check, name), name=name)
         if value is not None:
-            found[name] = value
-    return found
+            sections[name] = value
+    return sections
 
 
 class _Reading(Reading):
     def known(self, steps: Steps, raw: Any, known: Iterable[str]) -> dict[Any, Any]:
-        """Return a mapping, and report other keys than these."""
-        found = self.mapping(steps, raw)
-        for key in found.keys() - set(known):
+        """Return `raw` as a mapping, and record an error for each key that is not in `valid_keys`."""
+        mapping = self.mapping(steps, raw)
+        for key in mapping.keys() - set(known):
             self.complain((*steps, str(key)), unknown_key(key, known))
-        return found
+        return mapping
 
     def section(
         self,
@@ -171,19 +178,19 @@ class _Reading(Reading):
         check: Callable[[dict[Any, Any]], Iterable[Problem]],
         **known: str,
     ) -> T | None:
-        """Read and check one section; None if it has errors. A missing one is like an empty one."""
+        """Read and check a section. Return None if the section has errors. A missing section counts as empty."""
         raw = {} if raw is None else raw
         value, problems = structure(raw, section, **known)
         if isinstance(raw, dict):
             problems.extend(check(raw))
-        for inner, message in problems:
-            self.complain((*steps, *inner), message)
+        for relative_path, message in problems:
+            self.complain((*steps, *relative_path), message)
         return None if problems else value
 
 
 @attrs.frozen(kw_only=True)
 class Sources:
-    """Sources that a node reads repeatedly while it runs."""
+    """The files and variables from which a running node loads and reloads its configuration."""
 
     config_path: Path
     env_path: Path | None
@@ -204,18 +211,18 @@ class Sources:
 
     def read(self, *, strict: bool = True) -> Config:
         """Read the current configuration. Raises ConfigInvalid, also if the file with variables can't be read."""
-        file = self._file()
-        variables = dotenv.overlay(self.process, file)
+        file_variables = self._file()
+        variables = dotenv.overlay(self.process, file_variables)
         allow = self.allow_unverified_plugins
         config = load(self.config_path, variables, allow_unverified_plugins=allow, strict=strict)
         return attrs.evolve(
             config,
-            objections=(*config.objections, *self._objections(file)),
-            exposed=(*config.exposed, *exposed(self._with_secrets(config, file), SERVICE)),
+            objections=(*config.objections, *self._objections(file_variables)),
+            exposed=(*config.exposed, *exposed(self._with_secrets(config, file_variables), SERVICE)),
         )
 
     def _with_secrets(self, config: Config, file: dotenv.Variables | None) -> Iterator[Path | None]:
-        """Yield the other files from which this configuration has secrets."""
+        """Yield the files, other than `config.yml`, from which this configuration reads secrets."""
         if file:
             yield self.env_path
         if config.embedded is not None:
@@ -228,7 +235,7 @@ class Sources:
                 yield Path(value)
 
     def _file(self) -> dotenv.Variables | None:
-        """Return the variables of the file; None if there is none."""
+        """Return the variables of the `.env` file, or None if there is no such file."""
         if self.env_path is None:
             return None
         try:
@@ -242,16 +249,16 @@ class Sources:
         raise ConfigInvalid(str(self.env_path), [Complaint(str(self.env_path), reason)])
 
     def _objections(self, file: dotenv.Variables | None) -> Iterator[Complaint]:
-        """Yield what `-config-check` refuses in the file with variables although a server starts with it."""
+        """Yield the mistakes in the `.env` file that `-config-check` rejects, although a server starts with them."""
         if file is None:
-            # The usual name beside the configuration: `init` writes that file once there is a variable.
-            usual = self.config_path.with_name(Flags().env_config_path)
-            if self.env_path not in {None, Path(usual.name), usual}:
+            # The default file beside the configuration may be missing: `init` writes it only if there is a variable.
+            default_path = self.config_path.with_name(Flags().env_config_path)
+            if self.env_path not in {None, Path(default_path.name), default_path}:
                 yield Complaint(str(self.env_path), "does not exist: create the file, or correct -env-config-path")
             return
-        for name, unset in file.unset:
-            what = f"refers to ${unset}, which is not defined earlier in the file and expands to nothing"
-            yield Complaint(name, f"{what}. If the $ is part of the value, write it as \\$")
+        for name, undefined in file.unset:
+            problem = f"refers to ${undefined}, which is not defined earlier in the file and expands to nothing"
+            yield Complaint(name, f"{problem}. If the $ is part of the value, write it as \\$")
         for name, value in file.items():
             if in_curly_quotes(value):
                 yield Complaint(
@@ -279,31 +286,31 @@ def _check_common(raw: dict[Any, Any], *, allow_unverified_plugins: bool, strict
                     "-base64 32"
                 ),
             )
-    for steps, message in plugins.check(raw.get("plugins"), allow_unverified=allow_unverified_plugins, files=strict):
-        yield ("plugins", *steps), message
-    for section, what in (("plugins", "plugin"), ("notifications", "receiver")):
-        names = [one.get("name") if isinstance(one, dict) else None for _, one in _entries(raw, section)]
+    for key_path, message in plugins.check(raw.get("plugins"), allow_unverified=allow_unverified_plugins, files=strict):
+        yield ("plugins", *key_path), message
+    for section, noun in (("plugins", "plugin"), ("notifications", "receiver")):
+        names = [entry.get("name") if isinstance(entry, dict) else None for _, entry in _entries(raw, section)]
         for index, name in enumerate(names):
             if isinstance(name, str) and name in names[:index]:
-                yield (section, index, "name"), f"is also the name of another {what}; names must be unique"
+                yield (section, index, "name"), f"is also the name of another {noun}; names must be unique"
 
 
 def _entries(raw: dict[Any, Any], key: str) -> Iterator[tuple[int, Any]]:
-    """Yield the elements of a list in a section; what is no list is reported when it is read."""
-    listed = raw.get(key)
-    yield from enumerate(listed if isinstance(listed, list) else ())
+    """Yield the index and value of each entry of a list in a section. Another type is reported when it is parsed."""
+    entries = raw.get(key)
+    yield from enumerate(entries if isinstance(entries, list) else ())
 
 
 def _api_keys(raw: dict[Any, Any]) -> Iterator[Problem]:
-    known = dict[str, int]()
-    full = raw.get("api_key_hash")
+    index_by_hash = dict[str, int]()
+    admin_hash = raw.get("api_key_hash")
     for index, key in _entries(raw, "api_keys"):
         hashed = key.get("hash") if isinstance(key, dict) else None
         if (
             isinstance(hashed, str)
             and readers.is_true(key.get("read_only"))
-            and isinstance(full, str)
-            and hashed.lower() == full.lower()
+            and isinstance(admin_hash, str)
+            and hashed.lower() == admin_hash.lower()
         ):
             yield (
                 ("api_keys", index, "read_only"),
@@ -312,12 +319,12 @@ def _api_keys(raw: dict[Any, Any]) -> Iterator[Problem]:
                     "the two settings"
                 ),
             )
-        if isinstance(hashed, str) and hashed and (first := known.setdefault(hashed.lower(), index)) != index:
-            what = (
+        if isinstance(hashed, str) and hashed and (first := index_by_hash.setdefault(hashed.lower(), index)) != index:
+            message = (
                 f"is the same as in entry {first + 1}: give each entry its own API key, and hash it with: printf %s "
                 "KEY | sha256sum"
             )
-            yield ("api_keys", index, "hash"), what
+            yield ("api_keys", index, "hash"), message
 
 
 _SPECIFIED_BY = {
@@ -327,17 +334,17 @@ _SPECIFIED_BY = {
 
 
 def _kind_of_ca(raw: dict[Any, Any]) -> Iterator[Problem]:
-    """Check what specifies a CA of that type."""
-    for kind, (key, what) in _SPECIFIED_BY.items():
-        chosen = kind == (raw.get("type") or ACME)
+    """Check that an issuer has the key that its type requires, and not the key of another type."""
+    for issuer_type, (key, description) in _SPECIFIED_BY.items():
+        chosen = issuer_type == (raw.get("type") or ACME)
         if chosen and not raw.get(key):
-            yield (key,), f"is missing: {what}"
+            yield (key,), f"is missing: {description}"
         elif not chosen and raw.get(key):
-            yield (key,), f"is only valid with 'type: {kind}': remove this setting, or change the issuer's type"
+            yield (key,), f"is only valid with 'type: {issuer_type}': remove this setting, or change the issuer's type"
 
 
 def _check_issuer(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> Iterator[Problem]:
-    """Check `issuer.<name>`; `named` are all issuers in the file."""
+    """Check `issuer.<name>`."""
     if not re.fullmatch(r"[^\s/\\\x00-\x1f\x7f]+", name) or name in {".", ".."}:
         yield (), "must have a name without spaces or slashes: the name is part of paths and URLs"
     if raw.get("dns_challenge") and raw.get("http_challenge"):
@@ -368,7 +375,7 @@ def _check_fallback(name: str, raw: dict[Any, Any], named: dict[Any, Any]) -> It
         if other == name:
             yield ("fallback", index), "must be a different issuer: an issuer can't be its own fallback"
         elif isinstance(other, str) and other not in named:
-            yield ("fallback", index), _no_issuer(other, [one for one in named if one != name])
+            yield ("fallback", index), _no_issuer(other, [issuer_name for issuer_name in named if issuer_name != name])
         elif isinstance(other, str) and _is_restricted(named[other]) and not _is_restricted(raw):
             problem = (
                 f"'{other}' is restricted, but as a fallback it would issue certificates to everyone who may use "
@@ -458,17 +465,17 @@ def _unknown_issuers(raw: dict[Any, Any], keys: Iterable[str], issuers: Collecti
 
 
 def _no_issuer(name: str, named: Collection[Any]) -> str:
-    known = list(map(str, named))
-    choice = f"; choose one of: {', '.join(known)}" if known else ""
-    return f"'{name}' is not an issuer in this file{choice}{did_you_mean(name, known)}"
+    issuer_names = list(map(str, named))
+    choice = f"; choose one of: {', '.join(issuer_names)}" if issuer_names else ""
+    return f"'{name}' is not an issuer in this file{choice}{did_you_mean(name, issuer_names)}"
 
 
 def _waits(raw: dict[Any, Any], section: type[attrs.AttrsInstance], prefix: str = "retry_") -> Iterator[Problem]:
-    """Check the shortest and the longest pause of a section; what is no number is reported when it is read."""
-    ends = [getattr(attrs.fields(section), f"{prefix}wait_{end}") for end in ("min", "max")]
-    least, most = (readers.unquoted(raw.get(end.name)) or end.default for end in ends)
-    if isinstance(least, int | float) and isinstance(most, int | float) and least > most:
-        if readers.unquoted(raw.get(ends[0].name)):
-            yield (ends[0].name,), f"must not be above '{ends[1].name}', which is {most:g}"
+    """Check that the minimum retry delay does not exceed the maximum. A non-number is reported when it is parsed."""
+    limit_fields = [getattr(attrs.fields(section), f"{prefix}wait_{end}") for end in ("min", "max")]
+    minimum, maximum = (readers.unquoted(raw.get(field.name)) or field.default for field in limit_fields)
+    if isinstance(minimum, int | float) and isinstance(maximum, int | float) and minimum > maximum:
+        if readers.unquoted(raw.get(limit_fields[0].name)):
+            yield (limit_fields[0].name,), f"must not be above '{limit_fields[1].name}', which is {maximum:g}"
         else:
-            yield (ends[1].name,), f"must not be below '{ends[0].name}', which is {least:g}"
+            yield (limit_fields[1].name,), f"must not be below '{limit_fields[0].name}', which is {minimum:g}"

@@ -44,10 +44,10 @@ from acme_manager.domain.rate_limits import Limits, preset_for
 from acme_manager.errors import Complaint, InvalidRequest
 from acme_manager.util.backoff import Pauses
 
-# The secrets for writing DNS records, and the servers to query for them.
+# DNS-01: the credentials for writing records, and the name servers to query.
 AUTO = "auto"
 """As `dns_challenge`: use the credentials for the zone."""
-PLAINTEXT = "plaintext"  # among the keys of the ring, while it gets its first
+PLAINTEXT = "plaintext"  # a value in `ring_keys` that accepts unencrypted gossip while the cluster gets its first key
 
 AUTHORITATIVE, RESOLVERS, NONE = CHECKS = ("authoritative", "resolvers", "none")
 
@@ -68,7 +68,7 @@ class SecretSource:
 
 @attrs.frozen(kw_only=True)
 class DnsCredentials:
-    """`dns_credentials.<name>`: the variables of one DNS provider, and who may use them for what."""
+    """`dns_credentials.<name>`: the variables of a DNS provider, and the owners and zones that may use them."""
 
     name: str
     provider: Filled  # as in dns_challenge
@@ -76,7 +76,7 @@ class DnsCredentials:
     # Values that are stored elsewhere.
     env_from: Annotated[Mapping[str, SecretSource], _by_variable(read_source)] = attrs.field(factory=dict)
     vault: StorePath = ""  # path of a secret whose fields are variables; those above take precedence
-    # Where they may be used; empty: everywhere, but only if selected by name.
+    # The zones in which the credentials may be used. Empty: all zones, but only if selected by name.
     zones: Annotated[tuple[str, ...], _zones] = ()
     owners: Texts = ()  # globs of owners who may use them; empty: all
 
@@ -86,13 +86,13 @@ class DnsZone:
     """`dns_zones.<zone>`: how to query names in a zone. Omitted settings are the same as for all other zones."""
 
     name: str
-    # Which servers must show a record before the CA looks: authoritative, resolvers, none.
+    # The servers that must return a record before the CA validates it: authoritative, resolvers or none.
     check: Annotated[str, readers.one_of(CHECKS)] = ""
     resolvers: Annotated[tuple[tuple[str, int], ...], _servers] = ()  # addresses and ports
     servers: Annotated[tuple[tuple[str, int], ...], _servers] = ()  # used instead of those in the zone's NS records
     wait: Annotated[float, readers.seconds(1, 3600)] = 0.0  # seconds; above 0: wait that long instead of checking
     timeout: Timeout = 0.0  # seconds until all must show a record; 0: the provider's default
-    # Seconds, the longest pause between checks; 0: the provider's default.
+    # The maximum delay between propagation checks, in seconds. 0: the provider's default.
     interval: Annotated[float, readers.seconds(0.1, 3600)] = 0.0
 
 
@@ -108,33 +108,33 @@ def zone_name(text: str) -> str:
 
 
 def _zones(value: Any) -> tuple[str, ...]:
-    return tuple(zone_name(readers.text(one)) for one in readers.entries(value))
+    return tuple(zone_name(readers.text(entry)) for entry in readers.entries(value))
 
 
 def _servers(value: Any) -> tuple[tuple[str, int], ...]:
-    return tuple(read_server(readers.text(one)) for one in readers.entries(value))
+    return tuple(read_server(readers.text(entry)) for entry in readers.entries(value))
 
 
 def _by_variable(read: Reader) -> Reader:
-    """Return a reader for mappings from variables to what `read` reads."""
+    """Return a reader for a mapping from variable names to values that `value_reader` parses."""
 
-    def by_variable(value: Any) -> Mapping[str, Any]:
+    def read_variable_mapping(value: Any) -> Mapping[str, Any]:
         if not isinstance(value, dict):
             raise ValueError(f"must be a mapping (lines of 'NAME: value'), not {readers.kind_of(value)}")
         for name in value:
             if not _VARIABLE.fullmatch(str(name)):
                 raise ValueError("must have variable names as keys: letters, digits and _")
-        return {name: read(one) for name, one in value.items()}
+        return {name: read(raw_value) for name, raw_value in value.items()}
 
-    return by_variable
+    return read_variable_mapping
 
 
 def read_source(value: Any) -> SecretSource:
     """Read where a value is stored. Raises ValueError, which says what is valid."""
-    kind, _, where = readers.text(value).partition(":")
-    path, _, field = where.rpartition("#")
-    if kind == "file" and Path(where).is_absolute() and "\0" not in where:
-        return SecretSource(where)
+    kind, _, location = readers.text(value).partition(":")
+    path, _, field = location.rpartition("#")
+    if kind == "file" and Path(location).is_absolute() and "\0" not in location:
+        return SecretSource(location)
     if kind == "vault" and field and path:
         return SecretSource(readers.store_path(path), field)
     raise ValueError(_SOURCE)
@@ -144,19 +144,19 @@ DNS_REMEDIES = {"provider": "the name of the DNS provider that these credentials
 NOT_IN_FILE = {DnsCredentials: {"name"}, DnsZone: {"name"}}
 
 
-__all__ = ["EmbeddedConfig", "Flags", "Plugin", "UiConfig"]  # what others also find here
+__all__ = ["EmbeddedConfig", "Flags", "Plugin", "UiConfig"]  # re-exported
 
 
 @attrs.frozen(kw_only=True)
 class ApiKey:
-    """`common.api_keys[]`: the key of an administrator.
+    """`common.api_keys[]`: the API key of an administrator.
 
-    Releases without `read_only` refuse a file that has it: they must not take such a key for a full one.
+    Releases without `read_only` reject a file that has this key, so they never give a read-only key full access.
     """
 
     hash: KeyHash = attrs.field(repr=False)  # as `api_key_hash`
-    purpose: Filled  # whose it is, or what for: shown with everything that is done with it
-    read_only: bool = False  # it shows everything that administrators see, and changes nothing
+    purpose: Filled  # the holder or use of the key, shown with every action that it performs
+    read_only: bool = False  # the key can read everything that administrators see, and change nothing
 
 
 @attrs.frozen(kw_only=True)
@@ -164,16 +164,16 @@ class Common:
     """`common`."""
 
     api_key_hash: KeyHash = attrs.field(default="", repr=False)  # hex SHA-256 (or a legacy SHA-1) of the admin API key
-    api_keys: tuple[ApiKey, ...] = attrs.field(default=(), repr=False)  # those of several administrators
+    api_keys: tuple[ApiKey, ...] = attrs.field(default=(), repr=False)  # for several administrators
     cert_days_renewal: Annotated[str, readers.renewal_window] = "20-30"
     cert_timeout: Timeout = 240.0  # limit for a whole issuance, in seconds
     renewal_windows: Spans = ()  # when renewals are allowed (domain/calendar.py); empty: always
-    renewal_freezes: Spans = ()  # when they are not
+    renewal_freezes: Spans = ()  # when renewals are not allowed
     renewal_timezone: TimeZone = "UTC"  # for both
     rootpath_account: Folder = None
     rootpath_certificate: Folder = None
     plugins: tuple[Plugin, ...] = ()
-    notifications: tuple[Receiver, ...] = ()  # who is told about problems (docs/operations/notifications.md)
+    notifications: tuple[Receiver, ...] = ()  # the receivers of notifications (docs/operations/notifications.md)
     http_client_retry_max: Count = 5
     http_client_retry_wait_min: Wait = 1.0
     http_client_retry_wait_max: Wait = 10.0
@@ -192,7 +192,7 @@ class Common:
 
     @property
     def administrators(self) -> tuple[ApiKey, ...]:
-        """All API keys; one that is in both places has its purpose."""
+        """All API keys. A key that is in both `api_keys` and `api_key_hash` comes first with its purpose."""
         nameless = (ApiKey(hash=self.api_key_hash, purpose=""),) if self.api_key_hash else ()
         return (*self.api_keys, *nameless)
 
@@ -213,7 +213,7 @@ class IssuerConfig:
     ca_dir_url: Annotated[str, readers.https_url] = attrs.field(
         default=attrs.Factory(lambda self: f"vault:{self.engine}/{self.role}", takes_self=True)
     )
-    description: str = ""  # what it is for, shown where people choose one
+    description: str = ""  # shown where users choose an issuer
     restricted: bool = False  # only for administrators, and for tokens and teams that name it in their `issuers`
     contact: str = ""  # an e-mail address, or several separated by commas
     eab: bool = False
@@ -221,14 +221,13 @@ class IssuerConfig:
     hmac: Annotated[str, readers.base64url] = attrs.field(default="", repr=False)
     dns_challenge: str = ""
     http_challenge: str = attrs.field(default="", converter=stored_name)
-    http_challenge_config: HttpStoreConfig | None = (
-        None  # docs/certificates/http-01.md; None if nothing needs to be configured
-    )
-    overall_request_limit: Count = 0  # most requests per second to this CA; 0: as many as it takes
+    # See docs/certificates/http-01.md. None if nothing needs to be configured.
+    http_challenge_config: HttpStoreConfig | None = None
+    overall_request_limit: Count = 0  # maximum requests per second to this CA; 0: as many as the CA accepts
     certificate_timeout: Timeout = 30.0  # how long to wait for the certificate once the order is finalized
     unregister: bool = False
     ca_bundle: CertificateFile = None  # PEM; trusted for this CA beside the system's roots
-    max_orders: Count = 0  # most orders in progress at once; 0: what the CA takes (`FEW_ORDERS`, or more)
+    max_orders: Count = 0  # maximum concurrent orders; 0: adapted to the CA
     preferred_chain: str = ""  # common name of the issuer at the top of the preferred chain
     default_days: Count = 0  # lifetime if a request sets none; 0: `max_days`, or else the CA's own default
     max_days: Count = 0  # longer requests are shortened to this lifetime; 0: only the CA's own limit applies
@@ -245,7 +244,7 @@ class IssuerConfig:
 
 
 EMBEDDED = "embedded-storage"
-"""What the log calls embedded storage, in place of the host of a Vault."""
+"""The host name under which embedded storage appears in the log."""
 
 
 @attrs.frozen(kw_only=True)
@@ -266,11 +265,14 @@ class VaultConfig:
     ca_file: CertificateFile = None
     allow_plain_http: bool = False  # accept an http URL of another host
     namespace: str = ""  # from BAO_NAMESPACE or VAULT_NAMESPACE
-    socket: Path | None = None  # where embedded storage answers, instead of `url`
+    socket: Path | None = None  # the Unix socket of embedded storage, used instead of `url`
 
     @classmethod
     def embedded(cls, socket: Path | None, role_id: str, secret_id: str) -> VaultConfig:
-        """Return how a role reaches the embedded storage of this node. Most attempts fall into its failover."""
+        """Return the settings with which an AppRole reaches this node's embedded storage.
+
+        The retries span a failover.
+        """
         return cls(
             url=f"http://{EMBEDDED}",
             allow_plain_http=True,  # nothing leaves this host
@@ -287,7 +289,7 @@ class VaultConfig:
 
     @property
     def pauses(self) -> Pauses:
-        """The pauses between attempts."""
+        """The backoff between attempts."""
         return Pauses(self.retry_wait_min, self.retry_wait_max)
 
 
@@ -358,13 +360,13 @@ class Receiver:
     to: Annotated[str | SecretSource, _to] = attrs.field(repr=False)
     # As in Standard Webhooks: whsec_….
     signing_secret: Annotated[str | SecretSource, _receiver_value] = attrs.field(default="", repr=False)
-    owners: Texts = ()  # globs of the owners whose problems it is told; empty: an administrator's
-    quiet_hours: Spans = ()  # when it gets nothing (domain/calendar.py)
+    owners: Texts = ()  # globs of the owners whose alerts it receives; empty: the alerts for administrators
+    quiet_hours: Spans = ()  # when it receives nothing (domain/calendar.py)
     timezone: TimeZone = "UTC"  # of its quiet hours and of its digest
-    after: Duration = 900.0  # seconds that a problem has to last
+    after: Duration = 900.0  # seconds that an alert must stay active before it is sent
     digest: bool = False  # whether it gets a summary of each month
-    teams: bool = False  # whether it is each team, about what is its own: `to` has CONTACT in the place of the address
-    contact: str = ""  # of such a team
+    teams: bool = False  # send each team its own alerts; `to` then contains CONTACT_PLACEHOLDER in place of the address
+    contact: str = ""  # the contact address of the team, in the copy of the receiver that is made for that team
 
 
 def _receiver_value(value: Any) -> str | SecretSource:
@@ -377,10 +379,10 @@ def _receiver_value(value: Any) -> str | SecretSource:
 
 
 def _to(value: Any) -> str | SecretSource:
-    found = _receiver_value(value)
-    if isinstance(found, str) and "://" not in found and not found.startswith(ENVIRONMENT):
+    address = _receiver_value(value)
+    if isinstance(address, str) and "://" not in address and not address.startswith(ENVIRONMENT):
         raise ValueError(f"must be {RECEIVER_REMEDIES['to']}")
-    return found
+    return address
 
 
 RECEIVER_REMEDIES = {
@@ -390,19 +392,19 @@ RECEIVER_REMEDIES = {
 
 _A_SECRET = "32 random bytes in base64, the same on every node (generate them with `openssl rand -base64 32`)"  # noqa: S105 words
 NO_SECRET = f"is missing: {_A_SECRET}"
-_SECRET_LENGTH = 32  # bytes
+_SECRET_LENGTH = 32
 
 
 @attrs.frozen(kw_only=True)
 class TlsConfig:
-    """`tls`: how the API speaks TLS, the same on every node. Without a secret and without files, it does not."""
+    """`tls`: the TLS settings of the API, the same on every node. Without a secret and without files, TLS is off."""
 
-    # The server's own key and CA follow from it.
+    # The server's own key and CA are derived from this secret.
     secret: Annotated[bytes, _secret] = attrs.field(default=b"", repr=False)
-    # Under which the API is reached: the server orders a certificate for them.
+    # The names at which the API is reached. The server orders a certificate for them.
     names: Annotated[tuple[str, ...], read_names] = ()
-    issuer: str = ""  # the CA for that; empty: the first one in the file
-    cert_file: Path | None = None  # a certificate from elsewhere, instead
+    issuer: str = ""  # the issuer of that certificate; empty: the first issuer in the file
+    cert_file: Path | None = None  # an existing certificate, used instead of an ordered certificate
     key_file: Path | None = None
     client_ca_file: Path | None = None  # require client certificates issued by these CAs
     allow_plain_http: bool = False  # serve requests without TLS, too
@@ -414,15 +416,15 @@ class TlsConfig:
 
     @property
     def orders(self) -> bool:
-        """Whether the server orders a certificate: not if there is one in a file."""
+        """True if the server orders its own certificate, which it does not if `cert_file` is set."""
         return bool(self.names and not self.cert_file)
 
     def with_flags(self, flags: Flags) -> TlsConfig:
-        """Return these settings, where no flag says otherwise."""
-        found = self
+        """Return these settings with the overrides from the command line."""
+        settings = self
         if flags.tls_cert_file or flags.tls_key_file:
-            found = attrs.evolve(found, cert_file=_path(flags.tls_cert_file), key_file=_path(flags.tls_key_file))
-        return attrs.evolve(found, client_ca_file=_path(flags.tls_client_ca_file) or found.client_ca_file)
+            settings = attrs.evolve(settings, cert_file=_path(flags.tls_cert_file), key_file=_path(flags.tls_key_file))
+        return attrs.evolve(settings, client_ca_file=_path(flags.tls_client_ca_file) or settings.client_ca_file)
 
 
 def _path(text: str) -> Path | None:
@@ -430,17 +432,17 @@ def _path(text: str) -> Path | None:
 
 
 def _secret(value: Any) -> bytes:
-    found = from_base64(readers.bare(value))
-    if len(found) != _SECRET_LENGTH:
+    secret = from_base64(readers.bare(value))
+    if len(secret) != _SECRET_LENGTH:
         raise ValueError(f"must be {_A_SECRET}")
-    return found
+    return secret
 
 
 def read_names(value: Any) -> tuple[str, ...]:
     """Read domains and addresses, also as parts of URLs."""
     try:
         return tuple(
-            dict.fromkeys(parse_identifier(bare_name(readers.filled(one))).value for one in readers.entries(value))
+            dict.fromkeys(parse_identifier(bare_name(readers.filled(entry))).value for entry in readers.entries(value))
         )
     except InvalidRequest as error:
         raise ValueError(f"must be domains and IP addresses: {error.__cause__}") from None
@@ -466,8 +468,8 @@ class Config:
 
     @property
     def contact(self) -> str:
-        """The first address that a CA has, if any."""
-        return next((one.contact for one in self.issuers.values() if one.contact), "")
+        """The contact address of the first issuer that has a contact, or an empty string."""
+        return next((issuer.contact for issuer in self.issuers.values() if issuer.contact), "")
 
     @property
     def crl_base_url(self) -> str:
@@ -477,8 +479,10 @@ class Config:
 
     @property
     def locked_out(self) -> Complaint | None:
-        """What is wrong if nobody can log in as an administrator."""
-        if not all(one.read_only for one in self.common.administrators) or (self.ui.oidc and self.ui.oidc.admin_groups):
+        """An error if nobody can log in as an administrator, otherwise None."""
+        if not all(api_key.read_only for api_key in self.common.administrators) or (
+            self.ui.oidc and self.ui.oidc.admin_groups
+        ):
             return None
         return Complaint(
             "common.api_keys",

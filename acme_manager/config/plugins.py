@@ -48,17 +48,17 @@ def _type(value: Any) -> str:
 def _limits(value: Any) -> Mapping[str, int]:
     if not isinstance(value, dict):
         raise ValueError(f"must be a mapping like 'nofile: 64', not {readers.kind_of(value)}")
-    whole = readers.whole(0, 2**63 - 1)
-    for name, most in value.items():
+    read_limit = readers.whole(0, 2**63 - 1)
+    for name, limit in value.items():
         if name not in LIMITS:
             near = difflib.get_close_matches(str(name), LIMITS, n=1)
             advice = f"did you mean '{near[0]}'?" if near else f"choose one of: {', '.join(LIMITS)}"
             raise ValueError(f"has '{name}', which is not a limit that can be set; {advice}")
         try:
-            whole(most)
+            read_limit(limit)
         except ValueError as error:
             raise ValueError(f"has '{name}', which {error}") from None
-        if os.geteuid() != 0 and most > (_hard(name) or most):
+        if os.geteuid() != 0 and limit > (_hard(name) or limit):
             raise ValueError(
                 f"has '{name}' above {_hard(name)}, the hard limit of the server process: lower the value, or raise "
                 "the server's own limit"
@@ -67,14 +67,19 @@ def _limits(value: Any) -> Mapping[str, int]:
 
 
 def _hard(name: str) -> int | None:
-    """Return the server's own limit, None if it has none."""
+    """Return the hard limit of the server process for a resource, or None if it is unlimited."""
     _, hard = resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))
     return None if hard == resource.RLIM_INFINITY else hard
 
 
 def check(raw: Any, *, allow_unverified: bool, files: bool = True) -> Iterator[tuple[tuple[str | int, ...], str]]:
-    """Yield the errors in the list as a whole and in the `files` and users of this host, with their paths within it."""
-    plugins = [(index, one) for index, one in enumerate(raw if isinstance(raw, list) else ()) if isinstance(one, dict)]
+    """Yield the errors in the list of plugins, each with its path in the list.
+
+    With `check_host`, also check the plugins' files and users on this host.
+    """
+    plugins = [
+        (index, entry) for index, entry in enumerate(raw if isinstance(raw, list) else ()) if isinstance(entry, dict)
+    ]
     if files and plugins and trouble():
         yield (), f"can't be run on this host: {trouble()}"
     for index, plugin in plugins:
@@ -108,7 +113,7 @@ def _check_file(path: Any, checksum: Any, allow_unverified: bool) -> Iterator[tu
         return  # reported when the value is parsed
     try:
         with open_program(Path(path)) as file:
-            found = hashlib.file_digest(file, "sha256").hexdigest()
+            actual_checksum = hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
         yield "path", unreadable(error)
         return
@@ -116,13 +121,13 @@ def _check_file(path: Any, checksum: Any, allow_unverified: bool) -> Iterator[tu
         yield "path", str(error).removeprefix(f"{path} ")
         return
     try:
-        if verified and readers.checksum(checksum) != found:
+        if verified and readers.checksum(checksum) != actual_checksum:
             yield (
                 "checksum",
                 (
-                    f"does not match the plugin's file, whose SHA-256 is {found}: if you trust the changed file, set "
+                    f"does not match the plugin's file, whose SHA-256 is {actual_checksum}: if you trust the changed file, set "
                     "'checksum' to this value"
                 ),
             )
     except ValueError:
-        return  # likewise
+        return  # reported when the value is parsed

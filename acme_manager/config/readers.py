@@ -22,7 +22,7 @@ from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls_files import ca_file_problem
 
 Reader = Callable[[Any], Any]
-"""Reads a value. A key that needs more than its type has one there: `Annotated[str, read_it]`."""
+"""Parses a value. A key that needs more than its type names its reader in the annotation: `Annotated[str, reader]`."""
 
 _TRUTHS = {
     **dict.fromkeys(("true", "t", "yes", "on", "1"), True),
@@ -33,11 +33,15 @@ _NAMES = {bool: "true or false", int: "a number", float: "a fraction", list: "a 
 
 def kind_of(value: object) -> str:
     """Return the type of a raw value in plain words."""
-    return "nothing" if value is None else "text" if isinstance(value, str) else _NAMES.get(type(value), "a date")
+    if value is None:
+        return "nothing"
+    if isinstance(value, str):
+        return "text"
+    return _NAMES.get(type(value), "a date")
 
 
 class Unquoted(ValueError):
-    """YAML reads a text as something else."""
+    """YAML has read an unquoted text as a number, a date or a boolean."""
 
 
 def text(value: Any) -> str:
@@ -53,20 +57,20 @@ def truth(value: Any) -> bool:
     """Read a boolean, also written as 0 or 1, or in quotes."""
     if isinstance(value, bool) or (isinstance(value, int) and value in {0, 1}):
         return bool(value)
-    if isinstance(value, str) and (found := _TRUTHS.get(value.strip().lower())) is not None:
-        return found
+    if isinstance(value, str) and (boolean := _TRUTHS.get(value.strip().lower())) is not None:
+        return boolean
     raise ValueError(f"must be true or false, not {kind_of(value)}")
 
 
 def is_true(value: Any) -> bool:
-    """Return whether `truth` reads a value as true; what it can't read is not."""
+    """Return True if the value reads as true. An invalid value counts as false."""
     with suppress(ValueError):
         return truth(value)
     return False
 
 
 def unquoted(value: Any) -> Any:
-    """Return the number that somebody has put in quotes, or that a program has written with `.0`; else the value."""
+    """Return a quoted number, or a whole number written with `.0`, as a plain number. Other values are unchanged."""
     if isinstance(value, str) and re.fullmatch(r"\s*[0-9]{1,19}(\.[0-9]{1,9})?\s*", value):
         value = float(value) if "." in value else int(value)
     return int(value) if isinstance(value, float) and value.is_integer() else value
@@ -75,7 +79,7 @@ def unquoted(value: Any) -> Any:
 def whole(low: int, high: int) -> Reader:
     """Return a reader for whole numbers within limits."""
 
-    def read(value: Any) -> int:
+    def read_integer(value: Any) -> int:
         value = unquoted(value)
         if isinstance(value, bool) or not isinstance(value, int):
             raise ValueError(f"must be a whole number, not {kind_of(value)}")
@@ -83,13 +87,13 @@ def whole(low: int, high: int) -> Reader:
             raise ValueError(f"must be between {low} and {high}")
         return value
 
-    return read
+    return read_integer
 
 
 def seconds(low: float, high: float) -> Reader:
     """Return a reader for numbers of seconds within limits."""
 
-    def read(value: Any) -> float:
+    def read_seconds(value: Any) -> float:
         value = unquoted(value)
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise ValueError(f"must be a number of seconds without a unit, not {kind_of(value)}")
@@ -97,7 +101,7 @@ def seconds(low: float, high: float) -> Reader:
             raise ValueError(f"must be between {low:g} and {high:g} seconds")
         return float(value)
 
-    return read
+    return read_seconds
 
 
 def bare(value: Any) -> str:
@@ -106,7 +110,7 @@ def bare(value: Any) -> str:
 
 
 def filled(value: Any) -> str:
-    """Read text that is not empty, likewise."""
+    """Read text that is not empty, without surrounding whitespace."""
     if not bare(value):
         raise ValueError("must not be empty")
     return bare(value)
@@ -121,11 +125,11 @@ def path(value: Any) -> Path:
 
 def folder(value: Any) -> Path:
     """Read the path of a folder. `~` is a home directory, unless there is a folder of that name: see warnings.py."""
-    found = path(value)
-    if str(found).startswith("~"):
+    folder_path = path(value)
+    if str(folder_path).startswith("~"):
         with suppress(OSError, RuntimeError):  # can't be read, or no such user
-            return found if found.exists() else found.expanduser()
-    return found
+            return folder_path if folder_path.exists() else folder_path.expanduser()
+    return folder_path
 
 
 def absolute(value: Any) -> Path:
@@ -197,28 +201,28 @@ def rate_limit(value: Any) -> Limit | None:
     if value == "none":
         return None
     count, _, period = text(value).partition("/")
-    wrong = "must be COUNT/PERIOD, like 300/3h or 50/7d, or none"
+    message = "must be COUNT/PERIOD, like 300/3h or 50/7d, or none"
     if not re.fullmatch("[0-9]{1,9}", count):
-        raise ValueError(wrong)
+        raise ValueError(message)
     try:
         limit = Limit(int(count), parse_prometheus_duration(period))
     except ValueError as error:
-        raise ValueError(wrong) from error
+        raise ValueError(message) from error
     if not limit.count or not limit.period:
-        raise ValueError(wrong)
+        raise ValueError(message)
     return limit
 
 
 def one_of(choices: Iterable[str]) -> Reader:
     """Return a reader for one of these texts."""
-    known = {str(one): one for one in choices}
+    choices_by_text = {str(choice): choice for choice in choices}
 
-    def read(value: Any) -> str:
-        if text(value) not in known:
-            raise ValueError(f"must be one of {', '.join(known)}")
-        return known[value]
+    def read_choice(value: Any) -> str:
+        if text(value) not in choices_by_text:
+            raise ValueError(f"must be one of {', '.join(choices_by_text)}")
+        return choices_by_text[value]
 
-    return read
+    return read_choice
 
 
 def api_key_hash(value: Any) -> str:
@@ -230,10 +234,10 @@ def api_key_hash(value: Any) -> str:
 
 def checksum(value: Any) -> str:
     """Read a SHA-256 in hex, and return it in lower case, without the prefix `sha256:`."""
-    found = re.fullmatch(r"(?:sha256:)?([0-9a-fA-F]{64})", text(value))
-    if found is None:
+    match = re.fullmatch(r"(?:sha256:)?([0-9a-fA-F]{64})", text(value))
+    if match is None:
         raise ValueError("must be the file's SHA-256 as 64 hex digits: sha256sum FILE")
-    return found[1].lower()
+    return match[1].lower()
 
 
 def base64url(value: Any) -> str:
@@ -289,18 +293,22 @@ def _scheme_and_host(url: str) -> tuple[str, str]:
 
 def store_path(value: Any) -> str:
     """Read a path in Vault, and return it without slashes at its ends."""
-    inner = filled(value).strip("/")
-    if not inner or any(part in {"", ".", ".."} for part in inner.split("/")) or re.search(r"[\s?#%\x00-\x1f]", inner):
+    stripped = filled(value).strip("/")
+    if (
+        not stripped
+        or any(part in {"", ".", ".."} for part in stripped.split("/"))
+        or re.search(r"[\s?#%\x00-\x1f]", stripped)
+    ):
         raise ValueError("must be a path in Vault, like certificates or team/certificates")
-    return inner
+    return stripped
 
 
 def read_server(text: str) -> tuple[str, int]:
     """Parse an IP address with an optional port. Raises ValueError, which says what is valid."""
     for address, port in ((text, "53"), text.rpartition(":")[::2]):
         try:
-            bare = address[1:-1] if address.startswith("[") and address.endswith("]") else address
-            return str(ipaddress.ip_address(bare)), read_port(port)
+            unbracketed = address[1:-1] if address.startswith("[") and address.endswith("]") else address
+            return str(ipaddress.ip_address(unbracketed)), read_port(port)
         except ValueError:
             continue
     raise ValueError(f"'{text}' must be an IP address with an optional port, like 192.0.2.1:53 or [2001:db8::1]:53")
@@ -314,7 +322,7 @@ def read_port(text: str) -> int:
 
 
 Bare = Annotated[str, bare]
-CertificateFile = Annotated[Path | None, path]  # which may be gone when a server starts
+CertificateFile = Annotated[Path | None, path]  # the file may be missing when a server starts
 Checksum = Annotated[str, checksum]
 Count = Annotated[int, whole(1, 1000)]
 Duration = Annotated[float, go_duration]

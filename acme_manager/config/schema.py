@@ -32,15 +32,15 @@ from acme_manager.domain.session import OidcOwner
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 Problem = tuple[Steps, str]
-"""An error: where it is, and what would be valid."""
+"""A validation error: the path of the key, and a message that says what would be valid."""
 
 
 def _store(given: tuple[object, Any]) -> http_stores.HttpStoreConfig | None:
-    found = http_stores.store_for(*given)
-    return None if found is None else _CONVERTER.structure(found[1], http_stores.STORES[found[0]])
+    selected = http_stores.store_for(*given)
+    return None if selected is None else _CONVERTER.structure(selected[1], http_stores.STORES[selected[0]])
 
 
-_MISSPELT = 0.85  # similarity from which on a name is meant to be another
+_MISSPELT = 0.85  # a name that is more similar than this to a valid name counts as misspelled
 _READERS: dict[type, Mapping[str, Reader]] = {
     IssuerConfig: {"http_challenge_config": _store},
     Limits: {
@@ -50,7 +50,9 @@ _READERS: dict[type, Mapping[str, Reader]] = {
     },
     OidcOwner: ui.OWNER_READERS,
 }
-"""Of fields that can't name theirs in their type: it needs this module, or their class is in a lower layer."""
+"""Readers of fields whose annotation can't name a reader: the reader needs this module, or the class is in a lower
+layer.
+"""
 _NOT_IN_FILE: dict[type, set[str]] = {
     IssuerConfig: {"name"},
     VaultConfig: {"namespace", "socket"},
@@ -84,7 +86,7 @@ def register(
 ) -> None:
     """Add a section of another program's file, whose class inherits fields from a lower layer.
 
-    `needed` describes the keys without a default in that file; `hidden` are fields that are no keys of it.
+    `required_key_hints` describes the keys without a default. `hidden_fields` are fields that are not keys of the file.
     """
     _READERS[section] = readers
     _NEEDED.update(needed)
@@ -92,14 +94,17 @@ def register(
 
 
 def keys_of(section: type[attrs.AttrsInstance]) -> list[str]:
-    """Return the keys that a section of the file may have, first those that it needs."""
+    """Return the keys that a section of the file may have, the required keys first."""
     hidden = _NOT_IN_FILE.get(section, set())
     fields = sorted(attrs.fields(section), key=lambda field: field.default is not attrs.NOTHING)
     return [field.name for field in fields if field.name not in hidden]
 
 
 def structure(raw: Any, section: type[T], **known: str) -> tuple[T | None, list[Problem]]:
-    """Read one section; `known` are fields that are set by the context. Returns no value if there are errors."""
+    """Parse a section, and return it with its errors. The section is None if there are errors.
+
+    `context_fields` are set by the caller, and are not valid keys in the file.
+    """
     problems: list[Problem] = []
     if isinstance(raw, dict):
         problems = [((name,), unknown_key(name, keys_of(section))) for name in known if name in raw]
@@ -120,17 +125,17 @@ def unknown_key(key: object, known: Iterable[str]) -> str:
 
 
 def misspelt(env: Iterable[str], known: Iterable[str]) -> str:
-    """Return what is wrong with a variable that is almost a known one, and takes its place; empty if none is."""
+    """Return an error message if a variable in `env` looks like a misspelling of a valid but missing name, or else ""."""
     given = set(env)
     possible = set(known)
-    for name, meant in product(sorted(given - possible), sorted(possible - given)):
-        if _are_alike(name.split("_"), meant.split("_")):
-            return f"has the unknown variable {name} in 'env'; did you mean {meant}?"
+    for name, intended in product(sorted(given - possible), sorted(possible - given)):
+        if _are_alike(name.split("_"), intended.split("_")):
+            return f"has the unknown variable {name} in 'env'; did you mean {intended}?"
     return ""
 
 
 def _are_alike(one: Sequence[str], other: Sequence[str]) -> bool:
-    """Compare names by their parts. What both begin with, such as the name of a product, does not count."""
+    """Compare two names by their parts. A common prefix, such as the name of a product, does not count."""
     while one[1:] and other[1:] and one[0] == other[0]:
         one = one[1:]
         other = other[1:]
@@ -168,87 +173,89 @@ def _converter() -> Converter:
 
 
 def _section_hook(converter: Converter, section: type[attrs.AttrsInstance]) -> Any:
-    """Return a hook that reads a section: a mapping, with only its keys, and without zeros."""
-    known = frozenset(keys_of(section))
+    """Return a cattrs hook for a section: a mapping with only valid keys, in which zero values count as absent."""
+    valid_keys = frozenset(keys_of(section))
 
     @cache
-    def built() -> tuple[Any, Mapping[str, str]]:  # on first use: few files have every section
+    def build_structure_function() -> tuple[Any, Mapping[str, str]]:  # on first use: few files have every section
         overrides = dict[str, Any]()
-        kinds = dict[str, str]()
+        type_names = dict[str, str]()
         for field in attrs.fields(attrs.resolve_types(section)):
-            kind: Any = field.type
-            own = next(iter(getattr(kind, "__metadata__", ())), None)
-            kind = kind.__origin__ if own else kind
-            kinds[field.name] = str(getattr(kind, "__name__", kind))
-            if field.name not in known and field.default is not attrs.NOTHING:
+            field_type: Any = field.type
+            annotated_reader = next(iter(getattr(field_type, "__metadata__", ())), None)
+            field_type = field_type.__origin__ if annotated_reader else field_type
+            type_names[field.name] = str(getattr(field_type, "__name__", field_type))
+            if field.name not in valid_keys and field.default is not attrs.NOTHING:
                 overrides[field.name] = override(omit=True)
-            elif reader := _READERS.get(section, {}).get(field.name, own):
+            elif reader := _READERS.get(section, {}).get(field.name, annotated_reader):
                 overrides[field.name] = override(struct_hook=partial(_call, reader))
-            elif kinds[field.name].startswith(("tuple", "Mapping")):
+            elif type_names[field.name].startswith(("tuple", "Mapping")):
                 overrides[field.name] = override(struct_hook=_container_hook(converter))
-        return make_dict_structure_fn(section, converter, _cattrs_forbid_extra_keys=True, **overrides), kinds
+        return make_dict_structure_fn(section, converter, _cattrs_forbid_extra_keys=True, **overrides), type_names
 
-    def hook(raw: Any, _: Any) -> Any:
+    def structure_section(raw: Any, _: Any) -> Any:
         if not isinstance(raw, dict):
             raise ValueError(f"must be a mapping (lines of 'key: value'), not {readers.kind_of(raw)}")
-        read, kinds = built()
+        read, type_names = build_structure_function()
 
-        def absent(key: str, value: Any) -> bool:
-            if key not in known or (kinds[key].startswith("bool") and value == 0 and value is not None):  # `false`
+        def counts_as_absent(key: str, value: Any) -> bool:
+            if key not in valid_keys or (
+                type_names[key].startswith("bool") and value == 0 and value is not None
+            ):  # `false`
                 return False
-            return _is_zero(value) or (value == "0" and kinds[key].startswith(("int", "float")))
+            return _is_zero(value) or (value == "0" and type_names[key].startswith(("int", "float")))
 
-        return read({key: value for key, value in raw.items() if not absent(key, value)}, section)
+        return read({key: value for key, value in raw.items() if not counts_as_absent(key, value)}, section)
 
-    return hook
+    return structure_section
 
 
 def _issuer_hook(converter: Converter) -> Any:
     """Return a hook that reads an issuer. `http_challenge_config` depends on `http_challenge`: its reader gets both."""
     section = _section_hook(converter, IssuerConfig)
 
-    def hook(raw: Any, wanted: Any) -> Any:
+    def structure_issuer(raw: Any, target_type: Any) -> Any:
         key = "http_challenge_config"
         if isinstance(raw, dict) and not _is_zero(raw.get(key)):
             raw = {**raw, key: (raw.get("http_challenge"), raw[key])}
-        return section(raw, wanted)
+        return section(raw, target_type)
 
-    return hook
+    return structure_issuer
 
 
 def _limits_hook(converter: Converter) -> Any:
     """Return a hook that reads the name of a preset, or a mapping with a preset and figures that override it."""
     section = _section_hook(converter, Limits)
 
-    def hook(raw: Any, wanted: Any) -> Limits:
+    def structure_limits(raw: Any, target_type: Any) -> Limits:
         if isinstance(raw, str):
             return PRESETS[readers.one_of(PRESETS)(raw)]
         if not isinstance(raw, dict):
             raise ValueError(f"must be a preset ({', '.join(PRESETS)}) or a mapping, not {readers.kind_of(raw)}")
-        read = section(raw, wanted)
-        own = {name: getattr(read, name) for name, value in raw.items() if not _is_zero(value)}
-        return attrs.evolve(PRESETS[read.preset], **own)
+        limits = section(raw, target_type)
+        overrides = {name: getattr(limits, name) for name, value in raw.items() if not _is_zero(value)}
+        return attrs.evolve(PRESETS[limits.preset], **overrides)
 
-    return hook
+    return structure_limits
 
 
 def _call(reader: Reader, value: Any, _: Any) -> Any:
     try:
         return reader(value)
     except readers.Unquoted:
-        if not isinstance(value, dict):  # if quotes alone are not enough, this says what is
+        if not isinstance(value, dict):  # if quotes alone would not fix the value, this call raises the better error
             reader(list(map(str, value)) if isinstance(value, list) else str(value))
         raise
 
 
 def _container_hook(converter: Converter) -> Any:
-    def hook(value: Any, wanted: Any) -> Any:
-        expected = list if wanted.__origin__ is tuple else dict
+    def structure_container(value: Any, target_type: Any) -> Any:
+        expected = list if target_type.__origin__ is tuple else dict
         if not isinstance(value, expected):
             raise ValueError(f"must be {readers.kind_of(expected())}, not {readers.kind_of(value)}")
-        return converter.structure(value, wanted)
+        return converter.structure(value, target_type)
 
-    return hook
+    return structure_container
 
 
 def _is_zero(value: Any) -> bool:

@@ -35,11 +35,11 @@ class OidcConfig:
     groups_claim: Filled = "groups"
     groups_separator: str = ""  # between groups that arrive as one text; empty: a text is one group
     admin_groups: Texts = ()
-    auditor_groups: Texts = ()  # see what administrators see, and change nothing of it
+    auditor_groups: Texts = ()  # can read everything that administrators see, and change nothing
     owners: tuple[OidcOwner, ...] = ()
     # For people in none of these groups, whose owner is their own username.
     own_username_scope: Annotated[tuple[Scope, ...], _scope] = ()
-    locked_users: Texts = attrs.field(default=(), repr=False)  # not in what sessions are based on
+    locked_users: Texts = attrs.field(default=(), repr=False)  # left out of the repr, on which sessions depend
     ca_file: CertificateFile = None  # PEM; trusted for the provider in addition to the system's roots
     label: str = ""  # the provider's name on the login page; empty: OpenID Connect
 
@@ -97,8 +97,8 @@ def _some_scope(value: Any) -> tuple[Scope, ...]:
 
 
 def _owner(value: Any) -> str:
-    if complaint := owner_complaint(readers.text(value)):
-        raise ValueError(complaint)
+    if error := owner_complaint(readers.text(value)):
+        raise ValueError(error)
     return str(value)
 
 
@@ -106,9 +106,9 @@ def _names(value: Any) -> tuple[str, ...]:
     names = bare_patterns(readers.texts(value))
     if not names:
         raise ValueError("must have at least one domain pattern; omit the setting to allow all domains")
-    for one in names:
+    for pattern in names:
         try:
-            check_name_pattern(one, "names")
+            check_name_pattern(pattern, "names")
         except InvalidRequest as error:
             raise ValueError(f"must be domain patterns, like *.example.com: {error}") from None
     return names
@@ -132,49 +132,64 @@ _ASK_FOR_GROUP = "Ask an ACME Manager administrator for access through a group t
 
 
 def rights_of(identity: Identity, grants: OidcConfig, teams: Mapping[str, Team]) -> LoginRights:
-    """Return what a person may do. Raises LoginDenied, which says what is missing and who can fix it."""
+    """Return the rights of a user who logs in with SSO.
+
+    Raises LoginDenied, which says what is missing and who can fix it.
+    """
     if set(identity.groups) & set(grants.admin_groups):
         return LoginRights(admin=True)
     auditor = bool(set(identity.groups) & set(grants.auditor_groups))
-    entries = tuple(number for number, one in enumerate(grants.owners) if one.group in identity.groups)
-    own = acting_for(identity.groups, teams)
-    if granted := {**granted_by(grants.owners, entries), **own}:  # a team's members do everything for it
-        (first, *others), groups = granted.values(), {group for one in own for group in teams[one].groups}
+    entries = tuple(number for number, mapping in enumerate(grants.owners) if mapping.group in identity.groups)
+    team_grants = acting_for(identity.groups, teams)
+    if granted := {
+        **granted_by(grants.owners, entries),
+        **team_grants,
+    }:  # members of a team have all permissions for the team
+        (first, *others), groups = (
+            granted.values(),
+            {group for team_name in team_grants for group in teams[team_name].groups},
+        )
         return LoginRights(
             auditor=auditor,
             owner=first.owner,
             scope=first.scope,
             entries=entries if others or first.names else (),
-            groups=tuple(one for one in identity.groups if one in groups),
+            groups=tuple(group for group in identity.groups if group in groups),
         )
     if auditor:
         return LoginRights(auditor=True)
     if grants.own_username_scope:
         _check_username(identity.username, grants, teams)
         return LoginRights(owner=identity.username, scope=grants.own_username_scope)
-    mapped = [*(one.group for one in grants.owners), *(group for one in teams.values() for group in one.groups)]
-    known = ", ".join(dict.fromkeys([*grants.admin_groups, *grants.auditor_groups, *mapped]))
-    why = f": the identity provider sent no groups in the claim '{grants.groups_claim}'"
-    other = "to include your groups in that claim"
+    mapped = [
+        *(mapping.group for mapping in grants.owners),
+        *(group for team in teams.values() for group in team.groups),
+    ]
+    allowed_groups = ", ".join(dict.fromkeys([*grants.admin_groups, *grants.auditor_groups, *mapped]))
+    reason = f": the identity provider sent no groups in the claim '{grants.groups_claim}'"
+    alternative = "to include your groups in that claim"
     if identity.groups:
-        why = f", but in {listed(identity.groups)}"
-        other = "an ACME Manager administrator to allow one of your groups (ui.oidc.owners)"
+        reason = f", but in {listed(identity.groups)}"
+        alternative = "an ACME Manager administrator to allow one of your groups (ui.oidc.owners)"
     raise LoginDenied(
-        f"'{identity.username}' is not in any of the groups that may log in here ({known}){why}. Ask the "
-        f"administrator of your identity provider to add you to an allowed group, or {other}."
+        f"'{identity.username}' is not in any of the groups that may log in here ({allowed_groups}){reason}. Ask the "
+        f"administrator of your identity provider to add you to an allowed group, or {alternative}."
     )
 
 
 def _check_username(username: str, grants: OidcConfig, teams: Mapping[str, Team]) -> None:
-    """Raise LoginDenied for a username that a group maps to, or an invalid one: people may be able to choose theirs."""
-    if complaint := owner_complaint(username):
+    """Raise LoginDenied for an invalid or reserved username. Users may be able to choose their own username."""
+    if error := owner_complaint(username):
         raise LoginDenied(
             f"You can't log in as {username!r}: your username would be the owner name of your certificates, but it "
-            f"{complaint}. {_ASK_FOR_GROUP}"
+            f"{error}. {_ASK_FOR_GROUP}"
         )
     if username == OWNER:
         raise LoginDenied(f"The username '{username}' is reserved for this server's own certificates. {_ASK_FOR_GROUP}")
-    groups = [*(one.group for one in grants.owners if one.owner == username), *teams.get(username, Team()).groups]
+    groups = [
+        *(mapping.group for mapping in grants.owners if mapping.owner == username),
+        *teams.get(username, Team()).groups,
+    ]
     if groups:
         raise LoginDenied(
             f"The username '{username}' is reserved for the group '{groups[0]}', and you are not a member. "

@@ -1,9 +1,9 @@
-"""Values that `-config-check` refuses although a server runs with them, as earlier versions did.
+"""Configuration warnings: values that `-config-check` rejects, but with which a server still starts, for compatibility.
 
-Each is a value that does not do what it says. Other mistakes are errors, see schema.py and load.py. The agent's file
-has more of its own: agent/config/load.py.
+Each is a value that does not do what it seems to do. Other mistakes are errors: see schema.py and load.py. The agent's
+file has further warnings in agent/config/load.py.
 
-Files with secrets that every user of this host can read are refused for nobody, but people are told.
+Files with secrets that every user of the host can read are reported, but never rejected.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from acme_manager.net.tls_files import ca_file_problem
 
 _QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
 _PLACEHOLDER = re.compile(r"\S*\$\{\w[^}\s]*\}\S*|\{\{.+\}\}")
-"""What Compose, Terraform or Ansible would replace."""
+"""Matches a placeholder that Compose, Terraform or Ansible would replace."""
 _MAIL_IN_CLEAR = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
 
 
 def objections(document: Document, config: Config) -> Iterator[Problem]:
-    """Yield all objections to a server's configuration."""
+    """Yield all warnings about a server's configuration."""
     yield from typed(document)
     for name, issuer in config.issuers.items():
         if not all(all(address.partition("@")[::2]) for address in issuer.contacts):
@@ -50,19 +50,21 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
                 "must be an e-mail address, like admin@example.com: CAs reject other contacts",
             )
         if issuer.http_challenge and issuer.http_challenge not in (*OWN, *STORES):
-            known = [*map(display_name, OWN), *STORES]
-            near = did_you_mean(issuer.http_challenge, known)
-            yield ("issuer", name, "http_challenge"), f"must be one of {', '.join(known)}{near}"
+            valid_names = [*map(display_name, OWN), *STORES]
+            near = did_you_mean(issuer.http_challenge, valid_names)
+            yield ("issuer", name, "http_challenge"), f"must be one of {', '.join(valid_names)}{near}"
     groups = config.ui.oidc.owners if config.ui.oidc else ()
-    for number, one in enumerate(groups):
-        if one.owner == OWNER:
+    for number, mapping in enumerate(groups):
+        if mapping.owner == OWNER:
             yield ("ui", "oidc", "owners", number, "owner"), RESERVED
-    limits: list[Steps] = [("ui", "oidc", "owners", number, "names") for number in range(len(groups))]
-    limits += [("common", "notifications", number, "owners") for number in range(len(config.common.notifications))]
-    limits += [("dns_credentials", name, "owners") for name in config.dns_credentials]
-    for *steps, key in limits:
-        if not reduce(getitem, steps, document.content).get(key, True):
-            yield (*steps, key), "is empty, which means no restriction: add at least one entry, or remove this line"
+    restriction_paths: list[Steps] = [("ui", "oidc", "owners", number, "names") for number in range(len(groups))]
+    restriction_paths += [
+        ("common", "notifications", number, "owners") for number in range(len(config.common.notifications))
+    ]
+    restriction_paths += [("dns_credentials", name, "owners") for name in config.dns_credentials]
+    for *key_path, key in restriction_paths:
+        if not reduce(getitem, key_path, document.content).get(key, True):
+            yield (*key_path, key), "is empty, which means no restriction: add at least one entry, or remove this line"
     yield from _unreadable(trusted_files(config.issuers, config.ui))
     yield from _of_files(document, config.common)
     yield from _of_receivers(config.common.notifications)
@@ -70,15 +72,15 @@ def objections(document: Document, config: Config) -> Iterator[Problem]:
     if config.embedded and config.embedded.secret is None:
         yield ("storage", "embedded", "secret_file"), NO_SECRET
     if config.embedded and config.embedded.previous_secret_file and not config.embedded.previous_secret:
-        told = (
+        message = (
             "names a file that does not exist: remove this line, or restore the file if you are still rotating the "
             "storage secret"
         )
-        yield ("storage", "embedded", "previous_secret_file"), told
+        yield ("storage", "embedded", "previous_secret_file"), message
 
 
 def _of_files(document: Document, common: Common) -> Iterator[Problem]:
-    """Yield objections to folders and plugins: also to a checksum of zero, which like any zero means the default."""
+    """Yield warnings about folders and plugins, including a checksum of zero, which like any zero means the default."""
     for key in ("rootpath_account", "rootpath_certificate"):
         folder: Path | None = getattr(common, key)
         if folder is not None and (trouble := unexpanded(folder)):
@@ -90,15 +92,15 @@ def _of_files(document: Document, common: Common) -> Iterator[Problem]:
 
 
 def _of_receivers(receivers: Iterable[Receiver]) -> Iterator[Problem]:
-    """Yield objections to addresses with a password that need not travel with TLS."""
+    """Yield warnings about team receivers without a placeholder, and about mail passwords that are sent without TLS."""
     for number, receiver in enumerate(receivers):
         if receiver.teams and isinstance(receiver.to, str) and "://" in receiver.to and CONTACT not in receiver.to:
             yield (
                 ("common", "notifications", number, "to"),
                 f"must contain the placeholder {CONTACT}, which is replaced with each team's contact address",
             )
-        found = _MAIL_IN_CLEAR.match(receiver.to) if isinstance(receiver.to, str) else None
-        if found and not is_loopback(found[1]):
+        match = _MAIL_IN_CLEAR.match(receiver.to) if isinstance(receiver.to, str) else None
+        if match and not is_loopback(match[1]):
             risk = "must begin with mailtos://, because the mail password can be intercepted without TLS"
             yield (
                 ("common", "notifications", number, "to"),
@@ -107,7 +109,7 @@ def _of_receivers(receivers: Iterable[Receiver]) -> Iterator[Problem]:
 
 
 def of_vault(vault: VaultConfig) -> Iterator[Problem]:
-    """Yield objections to `storage.vault`: also if private keys may travel without TLS, and nobody has allowed it."""
+    """Yield warnings about `storage.vault`: an unusable CA file, or plain HTTP that was not explicitly allowed."""
     if vault.ca_file:
         yield from _unreadable([(("storage", "vault", "ca_file"), vault.ca_file)])
     url = urlsplit(vault.url)
@@ -120,39 +122,43 @@ def of_vault(vault: VaultConfig) -> Iterator[Problem]:
 
 
 def trusted_files(issuers: Mapping[str, IssuerConfig], ui: UiConfig | None) -> Iterator[tuple[Steps, Path]]:
-    """Yield the files with CAs without which a server can do a part of its work, each after its place."""
-    named: list[tuple[Steps, Path | None]] = [(("ui", "oidc", "ca_file"), ui.oidc.ca_file if ui and ui.oidc else None)]
+    """Yield the key path and path of each CA file without which a server can still do part of its work."""
+    ca_files: list[tuple[Steps, Path | None]] = [
+        (("ui", "oidc", "ca_file"), ui.oidc.ca_file if ui and ui.oidc else None)
+    ]
     for name, issuer in issuers.items():
-        named.append((("issuer", name, "ca_bundle"), issuer.ca_bundle))
+        ca_files.append((("issuer", name, "ca_bundle"), issuer.ca_bundle))
         store = issuer.http_challenge_config
-        named.append((("issuer", name, "http_challenge_config"), getattr(store, "ca_bundle", None)))
-    yield from ((steps, file) for steps, file in named if file is not None)
+        ca_files.append((("issuer", name, "http_challenge_config"), getattr(store, "ca_bundle", None)))
+    yield from ((key_path, file) for key_path, file in ca_files if file is not None)
 
 
 def _unreadable(files: Iterable[tuple[Steps, Path]]) -> Iterator[Problem]:
     """Yield a configuration warning for each file with CA certificates that can't be used."""
-    for steps, file in files:
+    for key_path, file in files:
         if problem := ca_file_problem(file):
-            yield steps, f"{file} {problem}"
+            yield key_path, f"{file} {problem}"
 
 
 def typed(document: Document) -> Iterator[Problem]:
-    """Yield objections to how values are written, in any file."""
-    for steps, value in texts_in(document.content):
+    """Yield warnings about typographic quotes, unexpanded placeholders and octal numbers in any configuration file."""
+    for key_path, value in texts_in(document.content):
         if in_curly_quotes(value):
-            yield steps, "is in typographic quotes, which become part of the value: use ' or \""
-        for_shell = str(steps[-1]).endswith("_cmd_run") and "${" in value  # without one, the agent objects itself
+            yield key_path, "is in typographic quotes, which become part of the value: use ' or \""
+        for_shell = (
+            str(key_path[-1]).endswith("_cmd_run") and "${" in value
+        )  # the agent has its own warning for commands
         if _PLACEHOLDER.fullmatch(value) and not for_shell:
             yield (
-                steps,
+                key_path,
                 (
                     "is a placeholder, ${…} or {{…}}, but placeholders are not expanded in this file: write the actual "
                     "value"
                 ),
             )
-    for steps, written in document.numbers.items():
-        if re.fullmatch("[-+]?0[0-7_]*[1-7][0-7_]*", written) and not str(steps[-1]).endswith("_perm"):
-            yield steps, "begins with 0, so YAML reads it as an octal number: remove the leading 0"
+    for key_path, literal in document.numbers.items():
+        if re.fullmatch("[-+]?0[0-7_]*[1-7][0-7_]*", literal) and not str(key_path[-1]).endswith("_perm"):
+            yield key_path, "begins with 0, so YAML reads it as an octal number: remove the leading 0"
 
 
 def in_curly_quotes(value: str) -> bool:
@@ -161,19 +167,17 @@ def in_curly_quotes(value: str) -> bool:
 
 
 def unexpanded(folder: Path) -> str:
-    """Return what is wrong with a path that only a shell would understand; empty: nothing."""
+    """Return a warning for a path with `~` or `$`, which only a shell would expand; otherwise an empty string."""
     if str(folder).startswith("~"):
-        what = "refers to a directory literally named '~', which an earlier version created"
-        return f"{what}: write the absolute path, {folder.absolute()}"
-    return (
-        "contains '$', but variables are not expanded in this setting: write the absolute path"
-        if "$" in str(folder)
-        else ""
-    )
+        problem = "refers to a directory literally named '~', which an earlier version created"
+        return f"{problem}: write the absolute path, {folder.absolute()}"
+    if "$" in str(folder):
+        return "contains '$', but variables are not expanded in this setting: write the absolute path"
+    return ""
 
 
 def texts_in(value: Any, steps: Steps = ()) -> Iterator[tuple[Steps, str]]:
-    """Yield every text in a YAML document, after its place."""
+    """Yield the key path and value of every string in a YAML document."""
     if isinstance(value, str):
         yield steps, value
     elif isinstance(value, dict | list):
@@ -189,30 +193,32 @@ _MOUNTED = ("/run/secrets/",)  # a container has no other users
 
 
 def exposed(files: Iterable[Path | None], service: str = "") -> Iterator[Complaint]:
-    """Yield a warning for each of these files that every user of this host can read. It blocks.
+    """Yield a warning for each of these files that every user of this host can read. This function blocks.
 
-    `service` is the group of the service that needs them, in case that is not who asks.
+    `service_group` is the group of the service that needs the files, in case the caller runs as another user.
     """
-    for file in dict.fromkeys(one for one in files if one is not None):
+    for file in dict.fromkeys(candidate for candidate in files if candidate is not None):
         if is_open(file):
-            told = f"contains secrets, but every user of this host can read it. Run: {_remedy(file, service)}"
-            yield Complaint(str(file), told)
+            message = f"contains secrets, but every user of this host can read it. Run: {_remedy(file, service)}"
+            yield Complaint(str(file), message)
 
 
 def has_secrets(value: Any, name: str = "") -> bool:
     """Return whether a part of a configuration has the values of secrets, and not only says where they are."""
     if isinstance(value, dict):
         if name == "env":  # whatever their names are
-            return any(one and not _REFERENCE.match(str(one)) for one in value.values())
-        return any(has_secrets(one, str(key)) for key, one in value.items())
+            return any(
+                variable_value and not _REFERENCE.match(str(variable_value)) for variable_value in value.values()
+            )
+        return any(has_secrets(item, str(key)) for key, item in value.items())
     if isinstance(value, list):
-        return any(has_secrets(one, name) for one in value)
-    named = _SECRET.search(name) and not _ELSEWHERE.search(name)
-    return bool(named and value and isinstance(value, str) and not _REFERENCE.match(value))
+        return any(has_secrets(item, name) for item in value)
+    is_secret_key = _SECRET.search(name) and not _ELSEWHERE.search(name)
+    return bool(is_secret_key and value and isinstance(value, str) and not _REFERENCE.match(value))
 
 
 def _remedy(file: Path, service: str) -> str:
-    """Return a command that leaves a file to those who need it: so far, they may have read it like everybody else."""
+    """Return a command that restricts a file, and keeps it readable for the service, which may have relied on `o+r`."""
     name = shlex.quote(str(file))
     info = file.stat()
     with suppress(KeyError):  # there is no such group
@@ -223,12 +229,12 @@ def _remedy(file: Path, service: str) -> str:
 
 
 def is_open(file: Path, right: int = stat.S_IROTH) -> bool:
-    """Return whether every user of this host can read a file, or has another `right` to it. It blocks."""
+    """Return True if every user of this host can read a file, or has another permission on it. This function blocks."""
     try:
         real = file.resolve(strict=True)
         mode = real.stat().st_mode
         passable = all(folder.stat().st_mode & stat.S_IXOTH for folder in real.parents)
-    except OSError:  # it is not there, or not ours to look at
+    except OSError:  # the file is missing, or not accessible to this process
         return False
     mounted = str(real).startswith(_MOUNTED) or any(part.startswith("..") for part in real.parts)  # Kubernetes' links
     return stat.S_ISREG(mode) and bool(mode & right) and passable and not mounted
