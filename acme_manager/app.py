@@ -82,7 +82,8 @@ async def open_node_ring(
     `on_forget` is called with the address of each node that is removed from the cluster permanently.
     """
     config = context.settings.config
-    settings, prefix = ring_settings(config, context.flags), config.vault.certificate_prefix
+    settings = ring_settings(config, context.flags)
+    prefix = config.vault.certificate_prefix
     try:
         bound = UdpTcpTransport.bind(*settings.address.bind)
     except OSError as error:
@@ -208,9 +209,11 @@ async def serve(
 
     `sources` are where the configuration is read from while the node runs, by default those that the flags specify.
     """
-    stopping, hangup = trio.Event(), Bell()
+    stopping = trio.Event()
+    hangup = Bell()
     context = NodeContext.of(config, flags, sources or Sources.of(flags, os.environ), hangup)
-    listening, node = trio.Event(), trio.CancelScope()
+    listening = trio.Event()
+    node = trio.CancelScope()
 
     def tell(running: Running) -> None:
         listening.set()
@@ -236,7 +239,8 @@ def _audit_snapshot(audit: Audit, file: Path) -> None:
 
 async def run_node(context: NodeContext, stopping: trio.Event, started: Callable[[Running], None]) -> None:
     """Run a node until `stopping` is set, without signals."""
-    settings, flags = context.settings, context.flags
+    settings = context.settings
+    flags = context.flags
     tls = Tls(flags, settings.config.tls, own_names(flags), context.clock)
     tls_order = TlsOrder(tls=tls, settings=settings)
     tls_order.show_copy()
@@ -250,7 +254,8 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
     ):
         state = State(ring)
         solvers = make_dns_solvers(context, storage, ring, state)
-        http, tls_alpn = HttpChallenges(ring, ring.leads), TlsChallenges(ring, ring.leads)
+        http = HttpChallenges(ring, ring.leads)
+        tls_alpn = TlsChallenges(ring, ring.leads)
         keeper = make_issuers(
             context, storage, ring, solvers, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, open_cas
         )
@@ -274,7 +279,8 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         elif not flags.dev:  # then nobody else keeps the storage
             watch_external_storage(base, storage.life_of_secret_id, storage.deletions.look, storage.look_at_rights)
 
-        described, budgets = Follower(context.descriptions.go_by), Follower(services.budgets.go_by)
+        described = Follower(context.descriptions.go_by)
+        budgets = Follower(services.budgets.go_by)
         ring_keys = Follower(lambda changed: ring.set_keyring(keyring(changed)))
         parts = (solvers, described, budgets, keeper, ring_keys, tls, tls_settings, storage)  # this logs in
         await follow_configuration(base, parts, storage, services.audit)

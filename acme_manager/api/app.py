@@ -1,4 +1,4 @@
-"""The HTTP application: its routes, and what happens around every request."""
+"""The ASGI application: registers the routes, and wraps every request with IDs, limits, metrics and logging."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ from acme_manager.domain.token import split_bearer
 from acme_manager.errors import AcmeManagerError, Busy, NeedsTls, NotAuthenticated
 from acme_manager.services.wiring import Services
 
-_ABOUT_STATE = ("/api/", "/ui/")  # paths whose answers need the certificates and tokens
+_ABOUT_STATE = ("/api/", "/ui/")  # responses need the loaded certificates and tokens
 _MANUAL = "/ui/manual"  # needs no state, and is needed most while the storage is down
 _CERTIFICATES = "/api/v1/certificate"
-_OF_OWNERS = (_CERTIFICATES, "/api/v1/events")  # of these, tokens read what their owners have
+_OF_OWNERS = (_CERTIFICATES, "/api/v1/events")  # a token reads only its owner's data here
 _TAKES_CRL = re.compile(r"/api/v1/issuers/[^/]+/revocations/restore")
-_REST_OF_BODY = 5.0  # seconds that a client has to send the rest of a request that has been refused
+_REST_OF_BODY = 5.0  # for a client to send the rest of a refused request
 _ROUTES = (
     certificates.routes,
     certificates.check_routes,
@@ -102,11 +102,11 @@ class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PatientHTTPConnection(TrioASGIHTTPConnection):
-    """Lets the server finish a response before the request's nursery is cancelled.
+    """An ASGI connection that finishes sending the response before the request's nursery is cancelled.
 
-    When a response ends, Hypercorn restarts its idle timer inside the task that sends. Quart-Trio's own class cancels
-    that task because of the `http.disconnect` that the end also causes: the timer would never start, idle connections
-    would stay open for ever, and a shutdown would wait for them.
+    When a response ends, Hypercorn restarts its idle timer inside the sending task. Quart-Trio's own class cancels that
+    task, because the end of the response also causes an `http.disconnect`. The timer would never start, idle
+    connections would stay open forever, and a shutdown would wait for them.
     """
 
     def __init__(self, app: Quart, scope: HTTPScope) -> None:
@@ -121,32 +121,32 @@ class PatientHTTPConnection(TrioASGIHTTPConnection):
         return request
 
     async def handle_request(self, nursery: trio.Nursery, request: ApiRequest, send: object) -> None:  # type: ignore[override]
-        """Respond, then end the request."""
+        """Send the response, then cancel the request's nursery."""
         response = await self.app.handle_request(request)
-        own_limit = getattr(response, "timeout", ...)
-        if own_limit is ...:
+        stream_timeout = getattr(response, "timeout", ...)
+        if stream_timeout is ...:
             with trio.move_on_after(self.app.config["RESPONSE_TIMEOUT"], shield=True):
                 await self._send_response(send, response)  # type: ignore[arg-type]
         else:
-            await self._send_stream(send, response, own_limit)  # type: ignore[arg-type]
+            await self._send_stream(send, response, stream_timeout)  # type: ignore[arg-type]
         nursery.cancel_scope.cancel()
 
     async def _send_stream(self, send: _Send, response: Response, limit: float) -> None:
-        """Send a stream until its client disconnects. Only its last part is shielded, as other responses are."""
+        """Send a streamed response until the client disconnects. Only the last chunk is shielded from cancellation."""
         with trio.move_on_after(limit) as scope:
 
-            async def watched(event: dict[str, Any]) -> None:
+            async def send_shielding_last_chunk(event: dict[str, Any]) -> None:
                 if event["type"] == "http.response.body" and not event.get("more_body"):
                     scope.shield = True
                 await send(event)
 
-            await self._send_response(watched, response)  # type: ignore[arg-type]
+            await self._send_response(send_shielding_last_chunk, response)  # type: ignore[arg-type]
 
 
 class _Route(QuartRule):
-    """A route without functions that build its URL: nobody calls them, and compiling them took half of a node's start.
+    """A route that skips compiling its URL builders, which are unused and took half of a node's start-up time.
 
-    Werkzeug itself calls those of routes with defaults.
+    Routes with defaults keep their builders, because Werkzeug itself calls them.
     """
 
     def _compile_builder(self, append_unknown: bool = True) -> Callable[..., tuple[str, str]]:
@@ -158,7 +158,7 @@ def _build_nothing(_route: _Route, **_values: object) -> NoReturn:
 
 
 class Api(QuartTrio):
-    """An ASGI application for these services, which starts no tasks. `more` are the pages of the web UI."""
+    """The ASGI application that serves the API. Starts no tasks. `extra_blueprints` are the pages of the web UI."""
 
     url_rule_class = _Route  # type: ignore[assignment]
     asgi_http_class = PatientHTTPConnection
@@ -170,23 +170,23 @@ class Api(QuartTrio):
         super().__init__("acme_manager.api", static_folder=None)
         self._services = self.extensions["acme_manager"] = services
         self.url_map.strict_slashes = True
-        self.url_map.redirect_defaults = False  # its redirects have the host that the client has sent
-        self.url_map.merge_slashes = False  # done without redirects, see _with_single_slashes
+        self.url_map.redirect_defaults = False  # these redirects would contain the client's Host header
+        self.url_map.merge_slashes = False  # _collapse_slashes does this without redirects
         self._observer = Observer(services.registry, services.tokens)
         self.extensions[EXTENSION] = forwarder
         self.shares = self.extensions[SHARES] = Shares(Capacity.here())
         self.config["MAX_CONTENT_LENGTH"] = settings.max_body
         self.config["BODY_TIMEOUT"] = settings.body_timeout
         self.config["RESPONSE_TIMEOUT"] = settings.response_timeout
-        for routes in (*_ROUTES, *more):
-            self.register_blueprint(routes)
+        for blueprint in (*_ROUTES, *more):
+            self.register_blueprint(blueprint)
 
     async def handle_request(self, request: ApiRequest) -> Response | WerkzeugResponse:  # type: ignore[override]
-        """Serve a request. Whatever happens, it gets an ID, and is counted and logged.
+        """Serve a request, and give it an ID, count it and log it regardless of the outcome.
 
-        This is cheaper than Quart's hooks, and unlike them also covers requests whose caller disconnected.
+        Overriding this method is cheaper than Quart's hooks, and also covers requests whose caller disconnected.
         """
-        began = trio.current_time()
+        started_at = trio.current_time()
         request.request_id = request_id(request.headers.get("X-Request-ID", ""))
         response: Response | None = None
         in_flight = self._observer.in_flight
@@ -197,7 +197,7 @@ class Api(QuartTrio):
             response.headers["X-Request-ID"] = request.request_id
             if request.is_marked(NO_ROOM) or not await _may_continue(request, response):
                 response.headers["Connection"] = "close"
-            if response.status_code == 204:  # it has no content, so nothing describes it (RFC 9110 section 8.6)
+            if response.status_code == 204:  # no content, so no content headers (RFC 9110 section 8.6)
                 response.headers.pop("Content-Type", None)
                 response.headers.pop("Content-Length", None)
             if request.owner:
@@ -210,16 +210,19 @@ class Api(QuartTrio):
         finally:
             in_flight.dec()
             self.shares.leave(request)
-            self._observer.finish(request, response, trio.current_time() - began)
+            self._observer.finish(request, response, trio.current_time() - started_at)
             note_request(self._services, request, self.view_functions.get(request.endpoint or ""), response)
             note_plain(self._services, request)
         return response
 
-    async def dispatch_request(self, *context: Any) -> ResponseReturnValue:  # whose class depends on Quart's version
-        """Refuse a private key in the address: redirects would repeat it, and browsers and proxies keep it."""
+    async def dispatch_request(self, *context: Any) -> ResponseReturnValue:  # its class varies with Quart's version
+        """Check the URL, TLS, capacity and start-up state, then run the route's handler.
+
+        A private key in the URL is refused: redirects would repeat the key, and browsers and proxies store URLs.
+        """
         request = current_request()
         query = unquote_plus(request.query_string.decode("latin-1"))
-        # The log-in page has another address in its own: what was encoded there was encoded twice.
+        # The login page has another URL in its query string, so that URL's parameters are encoded twice.
         refuse_private_keys((request.path, query, unquote_plus(query)), "address")
         if request.is_marked(NEEDS_TLS) and not request.path.startswith(PATHS_WITHOUT_TLS):
             return lead_to_https(request)
@@ -227,12 +230,13 @@ class Api(QuartTrio):
             raise Busy("this node has too many open connections: retry in a few seconds, or use another node")
         if request.path.startswith(_ABOUT_STATE) and not request.path.startswith(_MANUAL):
             # Wait until this node can serve the request, or has the leader's response.
-            reader, ask = _reader(request), None
-            if reader and request.path.startswith(_CERTIFICATES):
-                ask = partial(self.extensions[EXTENSION].read, request)
-            answer: Response | None = await self._services.start.wait(reader, ask)
-            if answer is not None:
-                return answer
+            token_id = _reader(request)
+            read_from_leader = None
+            if token_id and request.path.startswith(_CERTIFICATES):
+                read_from_leader = partial(self.extensions[EXTENSION].read, request)
+            leader_response: Response | None = await self._services.start.wait(token_id, read_from_leader)
+            if leader_response is not None:
+                return leader_response
         return await super().dispatch_request(*context)
 
     async def handle_user_exception(self, error: Exception | BaseExceptionGroup) -> Response | HTTPException:
@@ -244,7 +248,7 @@ class Api(QuartTrio):
         return problem_response(error, current_request())
 
     async def handle_exception(self, error: Exception) -> Response:
-        """Do the same for errors raised outside of a handler."""
+        """Turn an error that was raised outside of a handler into a problem document."""
         return problem_response(error, current_request())
 
 
@@ -261,7 +265,7 @@ def _has_credentials(request: Request, services: Services) -> bool:
 
 
 def _reader(request: ApiRequest) -> str:
-    """Return the ID of the token with which a request reads certificates; empty if it may need more than those."""
+    """Return the token ID of a request that only reads its owner's certificates, or "" for any other request."""
     if request.method == "GET" and request.path.startswith(_OF_OWNERS):
         with suppress(NotAuthenticated):
             return split_bearer(bearer_of(request.headers.get("Authorization", "")))[0]
@@ -269,10 +273,10 @@ def _reader(request: ApiRequest) -> str:
 
 
 async def _may_continue(request: ApiRequest, response: Response) -> bool:
-    """Return whether the connection can carry another request.
+    """Return whether the connection can carry another request, after draining the body of a refused request.
 
-    The rest of a refused request may still be on its way. Without it, the server would have to close the connection
-    while its client sends the next request.
+    The client may still be sending that body. Unless the body is read, the server would have to close the connection
+    while the client sends its next request.
     """
     if "Transfer-Encoding" in request.headers and "Content-Length" in request.headers:
         return False  # the two may disagree about where the request ends (RFC 9112 section 6.1)
@@ -285,48 +289,56 @@ async def _may_continue(request: ApiRequest, response: Response) -> bool:
 
 
 def _with_single_slashes(scope: HTTPScope) -> HTTPScope:
-    """Read repeated slashes in a path as one: agents whose server address ends with a slash ask for `/api/v1//…`.
+    """Collapse repeated slashes in the path: agents whose server URL ends with a slash request `/api/v1//…`.
 
-    The Go program redirects them. We don't: a client may lose its token or its body on the way, and a redirect should
-    contain nothing that a client has sent.
+    The Go program redirects such requests. This server doesn't: a client may drop its token or body on a redirect, and
+    a redirect should contain nothing that a client has sent.
     """
     if "//" not in scope["path"]:
         return scope
-    path, raw_path = re.sub("//+", "/", scope["path"]), re.sub(b"//+", b"/", scope["raw_path"])
+    path = re.sub("//+", "/", scope["path"])
+    raw_path = re.sub(b"//+", b"/", scope["raw_path"])
     return {**scope, "path": path, "raw_path": raw_path}
 
 
 def _header_safe(text: str) -> str:
-    """Replace the characters of a text from a request that a header can't contain."""
-    return text if text.isascii() and text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
+    """Replace the unprintable characters in text from a request, which a header can't contain."""
+    if text.isascii() and text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else "?" for character in text)
 
 
-# Addresses of ours that programs follow, with their credentials, through a proxy that has the server below a path:
-# `/api/v1/operations/7` leads to another application if it is resolved as it should be (RFC 9110 section 10.2.2).
-# Some programs add it to the server's address instead, and arrive. `api/v1/operations/7` serves both: resolved, it has
-# the way there twice, which is read as once. Whoever comes without a proxy gets the first form, as ever.
+# Programs follow the URLs in `Location` and `Link` with their credentials, possibly through a proxy that serves this
+# server under a path prefix. There, `/api/v1/operations/7` leads to another application if it is resolved correctly
+# (RFC 9110 section 10.2.2). Some programs append the URL to the server's base URL instead, which works. The relative
+# form `api/v1/operations/7` suits both: correct resolution duplicates the route's prefix, and the server removes the
+# duplicate. Clients without a proxy get the absolute path.
 
 _LINKED = re.compile(r"</([^>?]*)")
 _TWICE = re.compile(r"(/api/v1/[a-z]+)(?=\1/)")
 
 
 def keep_below_path(request: ApiRequest, headers: Headers, external_url: str) -> None:
-    """Change the addresses in the headers of a response, on the node that the client or its proxy has reached."""
-    location, link = headers.get("Location"), headers.get("Link")
+    """Make the URLs in `Location` and `Link` relative if a proxy may add a path prefix.
+
+    Only the node that the client or its proxy has reached changes the headers.
+    """
+    location = headers.get("Location")
+    link = headers.get("Link")
     if not (location or link) or HOP in request.headers or not request.may_be_below_path(external_url):
         return
     if location:
         headers["Location"] = location.removeprefix("/")
-    if link:  # other pages of the same list; who resolves addresses gets a short one
-        resolved = _TWICE.search(request.scope["raw_path"].decode("latin-1"))
-        headers["Link"] = _LINKED.sub("<" if resolved else r"<\1", link)
+    if link:  # other pages of the same list; a client that resolves URLs gets only the query string
+        client_resolves_urls = _TWICE.search(request.scope["raw_path"].decode("latin-1"))
+        headers["Link"] = _LINKED.sub("<" if client_resolves_urls else r"<\1", link)
 
 
 def lead_to_https(request: ApiRequest) -> Response:
-    """Send a browser to the same address with TLS, and refuse everybody else.
+    """Redirect a browser to the same URL with HTTPS, and refuse all other clients.
 
-    A program might go on to send its credentials without TLS, and nobody would notice. Behind a proxy, the browser may
-    use TLS already, and would come back for ever: some, like HAProxy, only show by the port that they are there.
+    A redirected program might keep sending its credentials without TLS, unnoticed. A browser behind a proxy may use TLS
+    already, and would be redirected forever. Some proxies, such as HAProxy, can only be detected by the port in `Host`.
     """
     _, port = request.scope["server"] or ("", None)
     came_directly = not request.is_proxied and request.host.rpartition(":")[2] == str(port)
@@ -335,7 +347,7 @@ def lead_to_https(request: ApiRequest) -> Response:
         response = Response(b"", 307, headers={"Location": f"https://{request.host}{target}"})
     else:
         response = problem_response(NeedsTls(), request)
-        if HOP in request.headers:  # another node, which learns within a moment that it has to use TLS, and asks again
+        if HOP in request.headers:  # forwarded by another node, which soon learns that TLS is required and retries
             response.headers[HOP] = REFUSED
     response.headers["Connection"] = "close"
     return response

@@ -121,15 +121,15 @@ async def request_approval() -> Response:
     check_sizes(params)
     check_purpose(params.purpose)
     services().issuers.get(params.issuer)
-    wanted = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
-    current_request().audited = wanted.id.key
+    certificate = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
+    current_request().audited = certificate.id.key
     try:
-        services().authorization.check(caller, wanted, request_approval=True)
+        services().authorization.check(caller, certificate, request_approval=True)
     except ApprovalPending as pending:
         current_request().note_pending_approval(pending)
         approvals = services().approvals
-        await approvals.set_purpose(wanted.owner, pending.ids, params.purpose.strip())
-        requests = [request for request in approvals.all(wanted.owner) if request.id in pending.ids]
+        await approvals.set_purpose(certificate.owner, pending.ids, params.purpose.strip())
+        requests = [request for request in approvals.all(certificate.owner) if request.id in pending.ids]
         return answer([approval_answer(request) for request in requests])
     current_request().action = None  # nothing was requested
     return answer([])
@@ -251,7 +251,7 @@ async def answer_question() -> Response:
 
 
 def _answerable(params: AnswerParams, participant: Participant) -> Sequence[ApprovalRequest]:
-    """Return the requests that an answer applies to, pending ones first. Raises NotFound if there are none."""
+    """Return the approval requests that a decision applies to, pending first. Raises NotFound if there are none."""
     requests = []
     for request in services().approvals.all(params.owner):
         if (request.owner, request.name) != (params.owner, params.name):
@@ -282,7 +282,7 @@ async def perform(action: Action, request_id: str, participant: Participant) -> 
 
 
 def approval_answer(request: ApprovalRequest) -> ApprovalAnswer:
-    """Return a request as the API shows it."""
+    """Convert an approval request to its API response."""
     decisions = [filled(DecisionAnswer, decision, at=_timestamp(decision.at)) for decision in request.decisions]
     return filled(
         ApprovalAnswer,

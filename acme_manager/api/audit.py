@@ -1,4 +1,4 @@
-"""`/api/v1/audit`: who did what, and whether the record of it is intact."""
+"""`/api/v1/audit`: search, export and verify the audit log."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ from acme_manager.services.audit.segments import AuditPage
 
 routes = Blueprint("audit", __name__, url_prefix="/api/v1/audit")
 
-_USUAL, _MOST = 100, 1000  # entries in a response
-_AT_ONCE = 4  # exports on a node: each reads storage as fast as it answers
-_PAGE = 1000  # entries in memory
-_LASTS = 3600.0  # seconds
-_ATTEMPTS, _PAUSE = 10, 3.0  # how often to ask storage again that does not answer, and after how many seconds
+_USUAL = 100
+_MOST = 1000
+_AT_ONCE = 4  # per node; each export reads storage at full speed
+_PAGE = 1000  # held in memory at a time
+_LASTS = 3600.0
+_ATTEMPTS = 10
+_PAUSE = 3.0
 
 _open_exports = trio.CapacityLimiter(_AT_ONCE)
 _Instant = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -156,31 +158,34 @@ async def search_audit() -> Response:
     Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
-    query, args = asked_for(_access()), current_request().args
+    query = asked_for(_access())
+    args = current_request().args
     limit = whole_number(args, "limit", _USUAL, range(1, _MOST + 1))
     return answer(page_of(await services().audit.search(query, limit=limit, before=args.get("cursor", ""))))
 
 
 def asked_for(access: Access) -> AuditSearch:
-    """Read the query string as a search in the entries that the caller may see. Raises InvalidRequest.
+    """Parse the query string into a search of the entries that the caller may see. Raises InvalidRequest.
 
-    With a limited token, these are what the token itself did, and what was done to certificates that it sees.
+    A limited token sees its own actions, and the actions on certificates that are visible to the token.
     """
-    request, sees = current_request(), services().certificates.sees
-    args, actor = request.args, request.actor
+    request = current_request()
+    is_visible = services().certificates.sees
+    args = request.args
+    actor = request.actor
     return AuditSearch(
         **{name: args.get(name, "") for name in ("q", "action", "actor", "object")},
         owner=access.owner,
-        seen=(lambda entry: entry.actor == actor or sees(access, entry.object)) if access.limited else None,
+        seen=(lambda entry: entry.actor == actor or is_visible(access, entry.object)) if access.limited else None,
         since=instant_of(args.get("since", ""), "since"),
         until=instant_of(args.get("until", ""), "until"),
     )
 
 
 def page_of(found: AuditPage) -> AuditAnswer:
-    """Return a page of entries for programs."""
+    """Convert a page of audit entries to its API response."""
     back_to = instant(found.back_to) if found.back_to else ""
-    return filled(AuditAnswer, found, entries=[shown(one) for one in found.entries], back_to=back_to)
+    return filled(AuditAnswer, found, entries=[shown(entry) for entry in found.entries], back_to=back_to)
 
 
 @routes.get("/export")
@@ -191,10 +196,11 @@ async def export_audit() -> Response:
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
     aborts the connection, so that a partial file is not mistaken for a complete export.
     """
-    query, wanted = asked_for(_access()), current_request().args.get("format", ExportFormat.JSONL)
-    if wanted not in set(ExportFormat):
+    query = asked_for(_access())
+    requested_format = current_request().args.get("format", ExportFormat.JSONL)
+    if requested_format not in set(ExportFormat):
         raise InvalidRequest(f"'format' must be one of {', '.join(ExportFormat)}", "format")
-    return await export(query, ExportFormat(wanted))
+    return await export(query, ExportFormat(requested_format))
 
 
 @routes.get("/verify")
@@ -205,8 +211,8 @@ async def verify_audit() -> Response:
     Checks that no segment of the audit log has been changed, removed or moved in storage since it was written. One
     request checks at most 10,000 segments. To continue, send `next` from the response as `begin`.
     """
-    verdict = await services().audit.verify(whole_number(current_request().args, "begin", 1, range(1, 10**9 + 1)))
-    return answer(filled(AuditVerdict, verdict, ok=not verdict.breaks))
+    result = await services().audit.verify(whole_number(current_request().args, "begin", 1, range(1, 10**9 + 1)))
+    return answer(filled(AuditVerdict, result, ok=not result.breaks))
 
 
 def _access() -> Access:
@@ -217,34 +223,37 @@ def _access() -> Access:
 
 
 class ExportFormat(enum.StrEnum):
-    """How entries are written: as JSON objects, one a line, or as CSV with a column for each field."""
+    """The file format of an export: one JSON object per line, or CSV with a column for each field."""
 
     JSONL = "jsonl"
     CSV = "csv"
 
 
 def shown(entry: AuditRecord) -> dict[str, Any]:
-    """Return an entry as JSON for programs."""
+    """Convert an audit entry to its JSON object in the API."""
     return entry_to_json(entry) | {"at": instant(entry.at)}
 
 
 def instant(milliseconds: int) -> str:
-    """Return a time as it is shown to programs."""
+    """Format a Unix time as RFC 3339 in UTC, with milliseconds."""
     return from_milliseconds(milliseconds).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 async def export(
     query: AuditSearch, format: ExportFormat, *, mark: str = "", last: Sequence[AuditRecord] = ()
 ) -> Response:
-    """Return what a search finds as a file, which begins with `mark`, and ends with `last`. Raises Unavailable."""
+    """Return the matching entries as a streamed file download. Raises Unavailable.
+
+    A CSV file begins with `csv_prefix`. In both formats, `trailing_entries` follow the search results.
+    """
     if _open_exports.available_tokens < 1:
         raise Unavailable("too many exports of the audit log are running on this node: retry in a minute", 60.0)
-    audit = services().audit  # there is no request any more once the response is sent
-    first = await _page(audit, query, "")
-    body = b"" if current_request().method == "HEAD" else _parts(audit, query, first, format, mark, last)
-    kind = "text/csv; charset=utf-8" if format is ExportFormat.CSV else "application/jsonl"
+    audit = services().audit  # the request context is gone while the response is streamed
+    first_page = await _page(audit, query, "")
+    body = b"" if current_request().method == "HEAD" else _parts(audit, query, first_page, format, mark, last)
+    content_type = "text/csv; charset=utf-8" if format is ExportFormat.CSV else "application/jsonl"
     headers = {"Content-Disposition": f'attachment; filename="audit.{format}"', "Cache-Control": "no-store"}
-    response = Response(body, headers=headers, content_type=kind)
+    response = Response(body, headers=headers, content_type=content_type)
     response.timeout = _LASTS
     return response
 
@@ -252,28 +261,30 @@ async def export(
 async def _parts(
     audit: Audit, query: AuditSearch, page: AuditPage, format: ExportFormat, mark: str, last: Sequence[AuditRecord]
 ) -> AsyncIterator[bytes]:
-    place = object()  # not the task: one may start to read the stream, and another end it
-    _open_exports.acquire_on_behalf_of_nowait(place)
+    borrower = object()  # not the task: one task may start reading the stream, and another may close it
+    _open_exports.acquire_on_behalf_of_nowait(borrower)
     try:
         columns = [field.name for field in attrs.fields(AuditRecord)]
         if format is ExportFormat.CSV:
             yield mark.encode() + csv_lines([columns])
         while True:
-            records = [shown(entry) for entry in (*page.entries, *(last if page.complete else ()))]
+            trailing = last if page.complete else ()
+            records = [shown(entry) for entry in (*page.entries, *trailing)]
             if format is ExportFormat.JSONL:
                 yield b"".join(encode(record) + b"\n" for record in records)
             elif records:
                 yield csv_lines([csv_cell(str(record.get(name, ""))) for name in columns] for record in records)
             if page.complete:
                 return
-            # If storage fails for good, the connection is cut: then nobody takes the file for a whole one.
+            # If storage keeps failing, the connection is aborted, so that the file is not mistaken for a complete
+            # export.
             page = await _page(audit, query, page.cursor)
     finally:
-        _open_exports.release_on_behalf_of(place)
+        _open_exports.release_on_behalf_of(borrower)
 
 
 async def _page(audit: Audit, query: AuditSearch, cursor: str) -> AuditPage:
-    """Return a page; if storage does not answer, ask again for half a minute. Raises StorageUnavailable."""
+    """Return a page of entries, retrying for up to 30 s while storage fails. Raises StorageUnavailable."""
     error = ""
     for attempt in range(_ATTEMPTS):
         page = await audit.search(query, limit=_PAGE, before=cursor)

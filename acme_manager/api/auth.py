@@ -23,7 +23,7 @@ Handler = Callable[..., Awaitable[Response]]
 
 API_KEY_ACTOR = "API key"
 _MISSING = "authorization Header is missing or empty"
-_READS = frozenset({"GET", "HEAD"})  # none of them changes anything, or returns a secret to administrators
+_READS = frozenset({"GET", "HEAD"})  # these change nothing, and return no secret to administrators
 
 
 def require_token(scope: Scope | None = None) -> Token:
@@ -57,13 +57,15 @@ def require_any_token() -> Token:
     token = services().tokens.authenticate(bearer)
     services().fetches.note_use(token.id)
     request.renewal_due = services().tokens.renewal_due(token, bearer)
-    request.owner, request.actor, request.purpose = token.username, f"token {token.id}", token.purpose
+    request.owner = token.username
+    request.actor = f"token {token.id}"
+    request.purpose = token.purpose
     take_share(token.username)
     return token
 
 
 def require_caller() -> Token | None:
-    """Return the caller's token, or None if it has the API key. Raises NotAuthenticated."""
+    """Return the caller's token, or None if the caller sent a valid API key. Raises NotAuthenticated."""
     if "X-API-Key" in current_request().headers:
         require_api_key()
         return None
@@ -71,13 +73,16 @@ def require_caller() -> Token | None:
 
 
 def require_scope(token: Token, scope: Scope) -> None:
-    """Raise MissingScope: after the request has been read, so that the refusal names the certificate."""
+    """Raise MissingScope if the token lacks the scope.
+
+    Call this after reading the request, so that the error names the certificate.
+    """
     if not scope.given_by(token.scope):
         raise MissingScope(scope)
 
 
 def sends_token() -> bool:
-    """Return whether `Authorization` is for us. Browsers also send what a proxy in front has asked them for."""
+    """Return whether `Authorization` contains a bearer token. Browsers also send a proxy's credentials there."""
     return "bearer" in current_request().headers.get("Authorization", "").lower()
 
 
@@ -92,7 +97,7 @@ def bearer_of(header: str) -> str:
 
 
 def typed(header: str) -> str:
-    """Return a header's text as its sender typed it: clients send UTF-8, but ASGI servers read Latin-1."""
+    """Decode a header value as UTF-8 if possible: clients send UTF-8, but ASGI servers read Latin-1."""
     try:
         return header if header.isascii() else header.encode("latin-1").decode()
     except UnicodeError:
@@ -100,62 +105,69 @@ def typed(header: str) -> str:
 
 
 def require_api_key() -> ApiKey:
-    """Return the caller's API key. Raises NotAuthenticated, and ReadOnly if it may only look, but this isn't a read."""
+    """Return the caller's API key. Raises NotAuthenticated, and ReadOnly for a write with a read-only key."""
     request = current_request()
     request.challenge = API_KEY_CHALLENGE
-    key = request.headers.get("X-API-Key", "")
-    if not key:
+    sent_key = request.headers.get("X-API-Key", "")
+    if not sent_key:
         header = request.headers.get("Authorization", "")
         hint = ": a token in Authorization needs 'Bearer ' before it" if header and " " not in header else ""
         raise NotAuthenticated(f"X-API-Key Header is missing or empty{hint}")
-    known = check_api_key(key)
-    request.purpose, request.actor = known.purpose, API_KEY_ACTOR
-    if known.read_only and request.method not in _READS:
+    api_key = check_api_key(sent_key)
+    request.purpose = api_key.purpose
+    request.actor = API_KEY_ACTOR
+    if api_key.read_only and request.method not in _READS:
         raise ReadOnly
-    return known
+    return api_key
 
 
 def for_administrators(answers: Mapping[int, Any], **more: Any) -> Callable[[Handler], Handler]:
-    """Have a route need the API key, and describe it as `describe` does. Belongs below `on_leader`, if there is one."""
+    """Return a decorator that makes a route require the API key, and documents the route as `describe` does.
+
+    Place the decorator below `on_leader`, if the route has both.
+    """
 
     def decorate(handler: Handler) -> Handler:
         @functools.wraps(handler)
-        async def checked(**arguments: Any) -> Response:
+        async def handle_with_api_key(**arguments: Any) -> Response:
             require_api_key()
             return await handler(**arguments)
 
-        return describe(answers, security=API_KEY, **more)(checked)
+        return describe(answers, security=API_KEY, **more)(handle_with_api_key)
 
     return decorate
 
 
 def check_api_key(header: str) -> ApiKey:
-    """Return the API key in a header. Raises NotAuthenticated, and RateLimited after too many wrong ones.
+    """Return the API key in a header. Raises NotAuthenticated, and RateLimited after too many wrong keys.
 
-    The right one is accepted nevertheless: whoever guesses must not lock out others behind the same address.
+    A correct key is always accepted, so that an attacker can't lock out other clients behind the same address.
     """
-    guesses, source = services().wrong_api_keys, current_source()
+    throttle = services().wrong_api_keys
+    source = current_source()
     try:
-        known = services().tokens.check_api_key(typed(header))
+        api_key = services().tokens.check_api_key(typed(header))
     except NotAuthenticated:
-        if current_request().method in _READS:  # whatever changes something is in the audit log anyway
+        if current_request().method in _READS:  # writes are recorded in the audit log anyway
             current_request().action = WRONG_KEY
         now = trio.current_time()
-        wait = guesses.wait(*source, now)
-        if wait > 0:
+        wait_seconds = throttle.wait(*source, now)
+        if wait_seconds > 0:
             raise RateLimited(
                 "too many wrong API keys were sent from your IP address: send the correct key in X-API-Key. "
                 "The correct key is accepted without waiting",
-                wait,
+                wait_seconds,
             ) from None
-        guesses.failed(*source, now)
+        throttle.failed(*source, now)
         raise
-    if known.hash in services().settings.replaced_keys:  # in the text, so that the page Cluster lists each caller
-        program = current_request().headers.get("User-Agent", "")
+    if (
+        api_key.hash in services().settings.replaced_keys
+    ):  # the address is in the message, so that the Cluster page lists each caller
+        user_agent = current_request().headers.get("User-Agent", "")
         _log.warning(
             f"{current_place()} still uses an admin API key that was rotated: give that client the new key before the "
             "old key expires ('whose' is the old key's purpose, 'program' is the client's User-Agent)",
-            whose=known.purpose,
-            program=program,
+            whose=api_key.purpose,
+            program=user_agent,
         )
-    return known
+    return api_key

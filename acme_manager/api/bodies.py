@@ -1,11 +1,11 @@
-"""The bodies of requests, decoded by the rules of Go's decoder, which clients of the Go program rely on.
+"""Decodes request bodies by the rules of Go's JSON decoder, which clients of the Go program rely on.
 
-Keys are case-insensitive, unknown keys (which the response names) and anything after the first JSON value are ignored,
-and `null` leaves a field at its default. A wrong type results in a complaint that names the field and the expected
-type; a private key in any text is refused.
+Keys are case-insensitive. Unknown keys (which the response names) and anything after the first JSON value are ignored,
+and `null` leaves a field at its default. A wrong type causes a validation error that names the field and the expected
+type. A private key in any text is refused.
 
-An unknown key is refused if it looks like a field that limits what the request allows (`MISTAKES`) and is not there: if
-it were ignored, the request would allow more than its sender wants.
+An unknown key is refused if it resembles a restricting field (see `MISTAKES`) that the body lacks. Ignoring such a key
+would make the request allow more than its sender intends.
 """
 
 from __future__ import annotations
@@ -29,43 +29,47 @@ from acme_manager.util.concurrency import aside
 
 P = TypeVar("P", bound=attrs.AttrsInstance)
 
-Reader = Callable[[Any, str], Any]  # takes a value and its path, for complaints about what is inside
+Reader = Callable[[Any, str], Any]  # takes a value and its path, which validation errors name
 
 _INT32 = range(-(2**31), 2**31)
 _MOST_COMPLAINTS = 100
-_MOST_IGNORED = 20  # unknown keys that a response names
-_MUCH = 64 * 1024  # bytes to decode in a thread
+_MOST_IGNORED = 20
+_MUCH = 64 * 1024  # larger bodies are decoded in a thread
 _FORM = re.compile(r"[\w.%+-]+=|--")  # as `curl -d name=value` and `curl -F` send it
-_SHORT = 5  # letters; shorter keys have to be spelt correctly to be recognized
+_SHORT = 5  # keys up to this length are only recognized if spelled correctly
 _KINDS = {dict: "an object", list: "a list", str: "a string", bool: "true or false", int: "a number", float: "a number"}
 
 
 async def read_body(shape: type[P], *, strict: bool = False) -> P:
-    """Read the body of the current request. Raises InvalidRequest, and Quart's errors if it is too large or too slow.
+    """Read and decode the JSON body of the current request.
 
-    `strict` refuses unknown keys, for requests where ignoring one would do harm.
+    `strict` refuses unknown keys, for requests where ignoring a key would do harm. Raises InvalidRequest, and Quart's
+    errors if the body is too large or too slow.
     """
-    request, ignored = current_request(), list[str]()
+    request = current_request()
+    ignored_keys = list[str]()
     body = await request.content()
-    value = await aside(len(body) > _MUCH, decode, body, shape, strict=strict, ignored=ignored)
-    request.ignored = ", ".join(ignored)
+    params = await aside(len(body) > _MUCH, decode, body, shape, strict=strict, ignored=ignored_keys)
+    request.ignored = ", ".join(ignored_keys)
     for field in attrs.fields(shape):
-        if field.repr and field.name != "id":  # the others are for secrets, and answers about a wrong ID mask it
-            services().tokens.refuse_credentials(getattr(value, field.name), field.name)
-    return value
+        if (
+            field.repr and field.name != "id"
+        ):  # fields without repr hold secrets, and errors about a wrong ID mask the ID
+            services().tokens.refuse_credentials(getattr(params, field.name), field.name)
+    return params
 
 
 async def sent_fields() -> frozenset[str]:
-    """Return the lower-case keys of the current request's body whose value is not `null`. Call `read_body` first."""
+    """Return the lower-case keys of the request body whose value is not `null`. Call `read_json_body` first."""
     body = await current_request().content()
     record = await aside(len(body) > _MUCH, _first_value, _text(body))
     return frozenset(key.lower() for key, value in (record or {}).items() if value is not None)
 
 
 def decode(body: bytes, shape: type[P], *, strict: bool = False, ignored: list[str] | None = None) -> P:
-    """Convert a JSON object to an attrs value. Raises InvalidRequest with every complaint.
+    """Decode a JSON object into an attrs instance. Raises InvalidRequest with all validation errors.
 
-    The first unknown keys are added to `ignored`.
+    The first unknown keys are appended to `ignored_keys`.
     """
     record = _first_value(_text(body))
     if record is None:
@@ -78,61 +82,76 @@ def decode(body: bytes, shape: type[P], *, strict: bool = False, ignored: list[s
 
 
 def _structure(record: Mapping[str, Any], shape: type[P], *, strict: bool = False, within: str = "") -> P:
-    """Convert an object, whose own path is `within`, to an attrs value. Raises InvalidRequest with every complaint."""
-    readers, sent = _readers(shape), {key.lower(): value for key, value in record.items()}
+    """Convert the JSON object at `path_prefix` to an attrs instance. Raises InvalidRequest with all errors."""
+    parsers = _readers(shape)
+    sent_values = {key.lower(): value for key, value in record.items()}
     values: dict[str, Any] = {}
-    complaints: list[Complaint] = []
+    errors: list[Complaint] = []
     for key, value in record.items():
         field = key.lower()
-        if strict and field not in readers:
-            known = ", ".join(readers)
-            complaints.append(
-                Complaint(within + key, f"unknown field '{within}{key[:40]}': the valid fields are {known}")
+        if strict and field not in parsers:
+            valid_fields = ", ".join(parsers)
+            errors.append(
+                Complaint(within + key, f"unknown field '{within}{key[:40]}': the valid fields are {valid_fields}")
             )
-        elif field not in readers and _limits(value) and (meant := _meant_by(field, shape)) and not sent.get(meant):
-            message = (
-                f"unknown field '{within}{key[:40]}' is refused, because ignoring it could drop a restriction: "
-                f"did you mean '{meant}'?"
-            )
-            complaints.append(Complaint(within + key[:40], message))
-        if field not in readers or value is None:
+        elif field not in parsers and _limits(value):
+            intended_field = _meant_by(field, shape)
+            if intended_field and not sent_values.get(intended_field):
+                message = (
+                    f"unknown field '{within}{key[:40]}' is refused, because ignoring it could drop a restriction: "
+                    f"did you mean '{intended_field}'?"
+                )
+                errors.append(Complaint(within + key[:40], message))
+        if field not in parsers or value is None:
             continue
-        where = within + field
+        path = within + field
         try:
-            values[field] = readers[field](value, where)
-            refuse_private_keys(values[field], where)
+            values[field] = parsers[field](value, path)
+            refuse_private_keys(values[field], path)
         except TypeError as error:
-            complaints.append(Complaint(where, f"'{where}' must be {error}, not {_shown(value)}"))
+            errors.append(Complaint(path, f"'{path}' must be {error}, not {_shown(value)}"))
         except InvalidRequest as error:
-            complaints += error.complaints
-    if complaints:
-        complaints = complaints[:_MOST_COMPLAINTS]
-        raise InvalidRequest("; ".join(one.message for one in complaints), complaints[0].where, complaints)
+            errors += error.complaints
+    if errors:
+        errors = errors[:_MOST_COMPLAINTS]
+        raise InvalidRequest("; ".join(field_error.message for field_error in errors), errors[0].where, errors)
     return shape(**values)
 
 
 def _limits(value: object) -> bool:
-    """Return whether the value of an unknown key may be a limit. `Never` is the `expires` of our own responses."""
+    """Return whether the value of an unknown key may be a restriction. `Never` is the `expires` of API responses."""
     return bool(value) and value != NEVER
 
 
 def _meant_by(key: str, shape: type[attrs.AttrsInstance]) -> str | None:
-    """Return the field with a limit that an unknown key was probably meant to be."""
+    """Return the restricting field that an unknown key is probably a misspelling of, or None."""
     spellings = _spellings_of_limits(shape)
-    return next((spellings[word] for word in _spellings(key) if word in spellings), None) if spellings else None
+    if not spellings:
+        return None
+    return next((spellings[variant] for variant in _spellings(key) if variant in spellings), None)
 
 
 @functools.cache
 def _spellings_of_limits(shape: type[attrs.AttrsInstance]) -> Mapping[str, str]:
-    limits = {field.name: field.metadata[MISTAKES] for field in attrs.fields(shape) if MISTAKES in field.metadata}
-    return {word: name for name, mistakes in limits.items() for key in (name, *mistakes) for word in _spellings(key)}
+    mistakes_by_field = {
+        field.name: field.metadata[MISTAKES] for field in attrs.fields(shape) if MISTAKES in field.metadata
+    }
+    return {
+        variant: name
+        for name, mistakes in mistakes_by_field.items()
+        for key in (name, *mistakes)
+        for variant in _spellings(key)
+    }
 
 
 def _spellings(key: str) -> set[str]:
-    """Return a key's letters, and what is left without any one of them. Misspelt keys have one of these in common."""
-    plain = re.sub(r"[^a-z]", "", key[:50].lower())
-    plain = plain.removesuffix("s") if len(plain) > _SHORT else plain  # `names` is a limit, `name` is not
-    return {plain, *(plain[:at] + plain[at + 1 :] for at in range(len(plain)) if len(plain) > _SHORT)}
+    """Return a key's letters, and each variant with one letter removed. A key and its misspelling share a variant."""
+    letters = re.sub(r"[^a-z]", "", key[:50].lower())
+    letters = letters.removesuffix("s") if len(letters) > _SHORT else letters  # `names` is a restriction, `name` is not
+    return {
+        letters,
+        *(letters[:index] + letters[index + 1 :] for index in range(len(letters)) if len(letters) > _SHORT),
+    }
 
 
 def _text(body: bytes) -> str:
@@ -174,16 +193,16 @@ def _readers(shape: type[attrs.AttrsInstance]) -> Mapping[str, Reader]:
 
 
 def _reader(hint: Any) -> Reader:
-    """Return the reader for a simple type, `Type | None` or `tuple[Shape, ...]` (a list of objects)."""
+    """Return the parser for a simple type, `Type | None` or `tuple[Params, ...]` (a list of objects)."""
     if hint in _READERS:
-        simple = _READERS[hint]
-        return lambda value, _where: simple(value)
-    shape = typing.get_args(hint)[0]
+        parse_simple = _READERS[hint]
+        return lambda value, _path: parse_simple(value)
+    inner_type = typing.get_args(hint)[0]
     if typing.get_origin(hint) is tuple:
-        return functools.partial(_read_objects, shape)
-    if shape in _READERS:
-        return _reader(shape)
-    return functools.partial(_read_object, shape)
+        return functools.partial(_read_objects, inner_type)
+    if inner_type in _READERS:
+        return _reader(inner_type)
+    return functools.partial(_read_object, inner_type)
 
 
 def _read_object(shape: type[P], value: Any, where: str) -> P:
@@ -196,13 +215,13 @@ def _read_objects(shape: type[P], value: Any, where: str) -> tuple[P, ...]:
     if not isinstance(value, list) or not all(isinstance(element, dict) for element in value):
         raise TypeError("a list of objects")
     objects: list[P] = []
-    complaints: list[Complaint] = []
+    errors: list[Complaint] = []
     for index, element in enumerate(value):
         try:
             objects.append(_read_object(shape, element, f"{where}/{index}"))
         except InvalidRequest as error:
-            complaints += error.complaints
-    raise_if_any(complaints)
+            errors += error.complaints
+    raise_if_any(errors)
     return tuple(objects)
 
 
@@ -230,7 +249,7 @@ def _read_int32(value: Any) -> int:
 
 
 def _read_texts(value: Any) -> tuple[str, ...]:
-    if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
+    if not isinstance(value, list) or not all(isinstance(element, str) for element in value):
         raise TypeError("a list of strings")
     return tuple(map(_read_text, value))
 
@@ -244,7 +263,7 @@ _READERS: Mapping[Any, Callable[[Any], Any]] = {
 
 
 def _shown(value: Any) -> str:
-    """Describe what was sent instead: a number itself, otherwise only the type, as the value may be long or secret."""
+    """Describe a value for an error message: a number itself, otherwise only the type, as it may be long or secret."""
     if isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 10**20:
         return str(value)
     return _KINDS[type(value)]

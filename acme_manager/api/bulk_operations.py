@@ -1,4 +1,4 @@
-"""`/api/v1/operations`: many certificates at once are replaced, renewed or revoked; also a preview of clean-ups."""
+"""`/api/v1/operations`: bulk operations on certificates, and the preview of the storage cleanup."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _WRITE = (*WRITE, 404, 409)
 cleanup_routes = Blueprint("cleanup", __name__)
 
 _LINES = 5000  # 200 bytes each
-_LIMIT = 240.0  # seconds
+_LIMIT = 240.0
 
 
 class CleanupAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -228,14 +228,14 @@ async def label() -> Response:
 
 
 async def label_noted(params: LabelParams) -> ChangedMany:
-    """Change labels, with an entry in the audit log."""
+    """Change labels in bulk, and record the change in the audit log."""
     request = current_request()
     request.changed = added_and_removed(params.add, params.remove)
     if params.preview:
         request.action = None
-    done = await services().quick_changes.label(params)
-    request.failure = done.why
-    return done
+    result = await services().quick_changes.label(params)
+    request.failure = result.why
+    return result
 
 
 @routes.post("/transfer")
@@ -255,21 +255,24 @@ async def transfer() -> Response:
 
 
 async def transfer_noted(params: OperationParams) -> ChangedMany:
-    """Transfer certificates. Each has entries in the audit log for both owners, and what fails has one in all."""
+    """Transfer certificates, and record the transfers in the audit log.
+
+    Each transfer gets an entry for both owners. All failures together get one entry.
+    """
     request = current_request()
     sender = sender_of(request, services().cluster)
 
-    def note(old: str, new: str) -> None:
-        for key, detail in ((old, f"now {new}"), (new, f"before {old}")):
+    def audit_transfer(old_key: str, new_key: str) -> None:
+        for key, detail in ((old_key, f"now {new_key}"), (new_key, f"before {old_key}")):
             services().audit.note(action="certificate.transfer", object=key, detail=detail, status=200, **sender)
 
     if params.preview:
         request.action = None
-    done = await services().quick_changes.transfer(params, note)
-    request.failure = done.why
-    if not done.failed:
+    result = await services().quick_changes.transfer(params, audit_transfer)
+    request.failure = result.why
+    if not result.failed:
         request.action = None
-    return done
+    return result
 
 
 @routes.get("")
@@ -279,7 +282,7 @@ async def list_operations() -> Response:
 
     Returns all unfinished operations and the last 50 finished operations, newest first.
     """
-    return answer([await operation_record(one) for one in services().operations.list()])
+    return answer([await operation_record(operation) for operation in services().operations.list()])
 
 
 @routes.get("/<id>")
@@ -321,32 +324,39 @@ async def abort(id: str) -> Response:
 
 
 async def _begin(kind: OperationKind) -> Response:
-    params, operations = await read_body(OperationParams, strict=True), services().operations
+    params = await read_body(OperationParams, strict=True)
+    operations = services().operations
     if params.preview:
         current_request().action = None
         return answer(filled(PreviewAnswer, await operations.preview(kind, params), formula=FORMULA))
     warnings = await (await operations.survey(kind, params)).unmatched() if params.serials else ()
     operation, readers = await begin_noted(kind, params)
-    found = await operation_record(operation, warnings=warnings, readers=[Reader.of(one) for one in readers])
-    response = answer(found, 202)
+    body = await operation_record(operation, warnings=warnings, readers=[Reader.of(token) for token in readers])
+    response = answer(body, 202)
     response.headers["Location"] = f"/api/v1/operations/{operation.id}"
     return response
 
 
 async def begin_noted(kind: OperationKind, params: OperationParams) -> tuple[Operation, Sequence[Token]]:
-    """Revoke the tokens that are to end, and start an operation. Return it, and who can still read its new keys.
+    """Revoke the tokens in `end_tokens` and start a bulk operation.
 
-    The audit log says what it does, and to how many certificates.
+    Return the operation, and the tokens that can still read its new keys. The audit log records the kind of operation
+    and the number of certificates.
     """
-    request, operations = current_request(), services().operations
+    request = current_request()
+    operations = services().operations
     readers = await operations.readers(kind, params)
-    ending = [one for one in readers if one.id in params.end_tokens]
-    by = f"{request.who}, request {request.request_id}"
-    begun = await operations.start(kind, params, by, first=partial(revoke_noted, ending))
-    how = (begun.new_key_type, f"over {params.days} days" if params.days else "", "as a drill" if begun.share else "")
-    request.audited = begun.id
-    request.changed = ", ".join((f"{begun.kind}: {begun.total} selected", *filter(None, how)))
-    return begun, [one for one in readers if one not in ending]
+    tokens_to_revoke = [token for token in readers if token.id in params.end_tokens]
+    created_by = f"{request.who}, request {request.request_id}"
+    operation = await operations.start(kind, params, created_by, first=partial(revoke_noted, tokens_to_revoke))
+    details = (
+        operation.new_key_type,
+        f"over {params.days} days" if params.days else "",
+        "as a drill" if operation.share else "",
+    )
+    request.audited = operation.id
+    request.changed = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
+    return operation, [token for token in readers if token not in tokens_to_revoke]
 
 
 async def _change(id: str, to: OperationState) -> Response:
@@ -354,22 +364,25 @@ async def _change(id: str, to: OperationState) -> Response:
 
 
 async def operation_record(operation: Operation, **more: Any) -> OperationAnswer:
-    """Return an operation and its progress for programs."""
-    now, before = services().clock.now(), operation.selector.issued_before
-    found = await services().operations.progress(operation)
+    """Return the API response for a bulk operation, with its progress."""
+    now = services().clock.now()
+    issued_before = operation.selector.issued_before
+    progress = await services().operations.progress(operation)
     return filled(
         OperationAnswer,
-        found,
+        progress,
         operation,
-        selector=filled(SelectorAnswer, operation.selector, issued_before=before and from_milliseconds(before)),
+        selector=filled(
+            SelectorAnswer, operation.selector, issued_before=issued_before and from_milliseconds(issued_before)
+        ),
         reason=operation.reason and operation.reason.name,
         started_at=from_milliseconds(operation.started_at),
         ended_at=operation.ended_at and from_milliseconds(operation.ended_at),
         outcome=operation.share and services().operations.drills.outcome(operation),
         until=operation.until and from_milliseconds(operation.until),
-        per_hour=found.per_hour(operation, now),
-        estimated_end=found.ends_at(operation, now),
-        failures=[filled(FailureAnswer, one) for one in found.failures],
+        per_hour=progress.per_hour(operation, now),
+        estimated_end=progress.ends_at(operation, now),
+        failures=[filled(FailureAnswer, failure) for failure in progress.failures],
         **more,
     )
 
@@ -383,7 +396,8 @@ async def preview() -> Response:
     Returns the old certificate versions that the cleanup would revoke or destroy now, whether or not the cleanup is
     enabled. Changes nothing.
     """
-    cleanup, report = services().cleanup, CleanupReport(_LINES)
+    cleanup = services().cleanup
+    report = CleanupReport(_LINES)
     with trio.fail_after(_LIMIT):
         await cleanup.survey.look(report.found)
     totals = {action.value: number for action, number in report.totals.items()}

@@ -1,4 +1,4 @@
-"""How many connections and requests a node takes, so that enough is left for itself and for everybody else."""
+"""Limits a node's connections and concurrent requests, to leave capacity for the node itself and for all owners."""
 
 from __future__ import annotations
 
@@ -12,40 +12,50 @@ from acme_manager.api.request import ApiRequest, current_request
 from acme_manager.errors import Busy
 
 EXTENSION = "acme_manager_shares"
-_MOST = 5000  # connections; those that wait take 0.1 MB each
-_OWN = 1000  # open files for storage, the ring, CAs, DNS, plugins and whatever else the node does
+_MOST = 5000  # a waiting connection takes 0.1 MB
+_OWN = 1000  # for storage, gossip, CAs, DNS, plugins and the node's other work
 
 
 class Capacity(msgspec.Struct, frozen=True, kw_only=True):
-    """`spare` connections are taken beyond `connections`, for an answer each."""
+    """A node's limits on open connections and concurrent requests."""
 
     connections: int
-    spare: int
-    requests: int  # in progress, of all owners
-    of_one: int  # of one owner
+    spare: int  # accepted beyond `max_connections`, for one response each
+    requests: int  # in progress, for all owners together
+    of_one: int
 
     @classmethod
     def of(cls, files: int) -> Capacity:
-        """Return what fits into this number of open files, of which up to a half is for the node itself."""
-        own = min(_OWN, files // 2)
-        connections = min(_MOST, files - own)
-        return cls(connections=connections, spare=own // 10, requests=connections * 4 // 5, of_one=connections * 2 // 5)
+        """Compute the limits that fit into `max_open_files`, of which up to half are reserved for the node itself."""
+        reserved_files = min(_OWN, files // 2)
+        connections = min(_MOST, files - reserved_files)
+        return cls(
+            connections=connections,
+            spare=reserved_files // 10,
+            requests=connections * 4 // 5,
+            of_one=connections * 2 // 5,
+        )
 
     @classmethod
     def here(cls) -> Capacity:
-        """Return what this process may hold."""
-        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return cls.of(files if files != resource.RLIM_INFINITY else 2 * _MOST)
+        """Compute the limits from this process's limit on open files."""
+        max_open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return cls.of(max_open_files if max_open_files != resource.RLIM_INFINITY else 2 * _MOST)
 
 
 class Shares:
-    """The requests in progress that have come with tokens, by owner. Most of them wait: for a change, or for a CA."""
+    """Counts and limits the token-authenticated requests in progress, per owner and in total.
+
+    Most of these requests are waiting for a change or for a CA.
+    """
 
     def __init__(self, capacity: Capacity) -> None:
-        self._capacity, self._of, self._all = capacity, Counter[str](), 0
+        self._capacity = capacity
+        self._of = Counter[str]()
+        self._all = 0
 
     def take(self, request: ApiRequest, owner: str) -> None:
-        """Count a request until `leave`. Raises Busy if its owner, or all owners together, have too many."""
+        """Count a request until `release_slot`. Raises Busy if the owner's limit or the node's limit is reached."""
         if request.counts_for:
             return
         if self._of[owner] >= self._capacity.of_one:
@@ -63,8 +73,9 @@ class Shares:
         request.counts_for = owner
 
     def leave(self, request: ApiRequest) -> None:
-        """Forget a request that has been answered."""
-        if owner := request.counts_for:
+        """Stop counting a request that has been answered."""
+        owner = request.counts_for
+        if owner:
             self._of[owner] -= 1
             self._all -= 1
             if not self._of[owner]:
@@ -72,6 +83,6 @@ class Shares:
 
 
 def take_share(owner: str) -> None:
-    """Count the current request for an owner. Raises Busy."""
-    shares: Shares = current_app.extensions[EXTENSION]
-    shares.take(current_request(), owner)
+    """Count the current request against an owner's concurrency limit. Raises Busy."""
+    limiter: Shares = current_app.extensions[EXTENSION]
+    limiter.take(current_request(), owner)

@@ -79,7 +79,7 @@ class CheckAnswer(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[FindingAnswer]
 
 
-_REASONS = {"enum": ["", *(text for one in Reason for text in (one.name, str(one.value)))]}
+_REASONS = {"enum": ["", *(text for reason in Reason for text in (reason.name, str(reason.value)))]}
 
 
 class NameQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -206,9 +206,9 @@ async def update_certificate() -> Response:
     updated = await services().certificates.update(
         caller, params, versions=current_request().versions, tell=current_request().note_change
     )
-    valid = await services().certificates.valid_versions(updated.certificate.id)
-    earlier = [one for one in valid if one.fingerprint != updated.certificate.fingerprint]
-    return _certificate(updated, caller, 200, _still_valid(earlier, "earlier version", '"revoke": true'))
+    valid_versions = await services().certificates.valid_versions(updated.certificate.id)
+    earlier_versions = [version for version in valid_versions if version.fingerprint != updated.certificate.fingerprint]
+    return _certificate(updated, caller, 200, _still_valid(earlier_versions, "earlier version", '"revoke": true'))
 
 
 @routes.post("/renew")
@@ -264,8 +264,8 @@ async def list_certificates() -> Response:
     page = await query.select(services().certificates, caller.read_access)
     lines = read_lines(page.certificates, caller.read_access)
     if query.versions:
-        versions = await services().certificates.versions_of([one.id for one in page.certificates])
-        lines = (extend(line, {"versions": found}) for line, found in zip(lines, versions, strict=True))
+        versions = await services().certificates.versions_of([certificate.id for certificate in page.certificates])
+        lines = (extend(line, {"versions": history}) for line, history in zip(lines, versions, strict=True))
     response = answer_lines(lines)
     response.headers["X-Total-Count"] = str(page.total)
     response.headers["Cluster-Nodes"] = _node_addresses()
@@ -275,15 +275,16 @@ async def list_certificates() -> Response:
 
 
 def _node_addresses() -> str:
-    """Return the addresses of all nodes, for agents: they know one, and go on with the others if it is off.
+    """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down.
 
-    They are separated by commas; there are none if the agent's own address is the right one, as that of a proxy is.
-    Only nodes that have the key of the ring, and TLS, count: agents send them their tokens.
+    The list is empty if the agent should keep using its configured URL, such as a proxy's. Agents send their tokens to
+    these URLs, so only nodes that have the gossip key and use TLS are listed.
     """
-    cluster, request = services().cluster, current_request()
+    cluster = services().cluster
+    request = current_request()
     if request.is_proxied or request.scheme != "https" or services().settings.config.ui.external_url:
         return ""
-    urls = {one["name"]: str(one.get("url", "")) for one in cluster.members()}
+    urls = {member["name"]: str(member.get("url", "")) for member in cluster.members()}
     return ",".join(
         url for name, url in urls.items() if url.startswith("https:") and cluster.proven_fact(name, CERTIFICATE)
     )
@@ -364,7 +365,8 @@ async def _read(issuer: str, domain: str, name: str) -> Response:
     request = current_request()
     note_fetch(stored.certificate.id, by=request.actor)
     if stored.private_key and request.method != "HEAD" and services().settings.common.audit_key_reads:
-        request.action, request.audited = KEY_READ, stored.certificate.id.key
+        request.action = KEY_READ
+        request.audited = stored.certificate.id.key
     return _certificate(stored, caller, 200)
 
 
@@ -372,22 +374,26 @@ async def _delete(issuer: str, domain: str, name: str) -> Response:
     _note_names(issuer, domain, name)
     caller = require_token(Scope.DELETE)
     query = current_request().args
-    revoke, reason = is_set(query, "revoke"), parse_reason(query.get("reason", ""))
+    revoke = is_set(query, "revoke")
+    reason = parse_reason(query.get("reason", ""))
     if revoke:
         current_request().action = "certificate.revoke"
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")
-    id, certificates = CertificateId(caller.username, issuer, domain, name), services().certificates
-    before: Sequence[CertificateVersion] = ()
+    id = CertificateId(caller.username, issuer, domain, name)
+    certificates = services().certificates
+    versions_before: Sequence[CertificateVersion] = ()
     if not revoke:
-        there = certificates.find(id, caller.read_access).id
-        before = await certificates.valid_versions(there)  # the newest is gone later
+        stored_id = certificates.find(id, caller.read_access).id
+        versions_before = await certificates.valid_versions(stored_id)  # the deletion removes the newest version
     await services().removal.delete(
         id, revoke=revoke, reason=reason, versions=current_request().versions, caller=caller
     )
     response = Response(b"", 204)
-    if left := _still_valid(before or await certificates.valid_versions(id), "version", "revoke=true"):
-        response.headers["Still-Valid"] = left
+    remaining_versions = versions_before or await certificates.valid_versions(id)
+    notice = _still_valid(remaining_versions, "version", "revoke=true")
+    if notice:
+        response.headers["Still-Valid"] = notice
     return response
 
 
@@ -395,16 +401,17 @@ def _still_valid(versions: Sequence[CertificateVersion], what: str, flag: str) -
     """Return a sentence about versions that are still valid, and how to revoke them; empty if there are none."""
     if not versions:
         return ""
-    number = f"1 {what} is" if len(versions) == 1 else f"{len(versions)} {what}s are"
-    how = f"the same request with {flag} revokes them"
-    if all(one.unrevoked for one in versions):
-        how = "the server keeps retrying the revocation"
-    return f"{number} still valid at the CA; {how}"
+    subject = f"1 {what} is" if len(versions) == 1 else f"{len(versions)} {what}s are"
+    advice = f"the same request with {flag} revokes them"
+    if all(version.unrevoked for version in versions):
+        advice = "the server keeps retrying the revocation"
+    return f"{subject} still valid at the CA; {advice}"
 
 
 async def _asked(shape: type[P], scope: Scope) -> tuple[Token, P]:
-    """Return the caller, and what it asks for. If the token lacks the scope, the refusal names the certificate."""
-    caller, params = require_any_token(), await read_body(shape)
+    """Return the caller's token and the request body. If the token lacks the scope, the error names the certificate."""
+    caller = require_any_token()
+    params = await read_body(shape)
     _note_names(params.issuer, params.domain, params.name, whole=shape is CertificateParams)
     require_scope(caller, scope)
     return caller, params
@@ -443,7 +450,7 @@ async def check_certificate() -> Response:
     caller, params = await _asked(CertificateParams, Scope.CREATE)
     findings = await services().preflight.check(caller, params)
     for key in filter(None, current_request().ignored.split(", ")):
-        near = did_you_mean(key, attrs.fields_dict(CertificateParams))
-        findings.append(Finding(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{near}"))
-    ok = all(one.ok is not False for one in findings)
-    return answer(CheckAnswer(ok=ok, findings=[filled(FindingAnswer, one) for one in findings]))
+        suggestion = did_you_mean(key, attrs.fields_dict(CertificateParams))
+        findings.append(Finding(check="request", ok=None, detail=f"unknown field '{key}' will be ignored{suggestion}"))
+    ok = all(finding.ok is not False for finding in findings)
+    return answer(CheckAnswer(ok=ok, findings=[filled(FindingAnswer, finding) for finding in findings]))

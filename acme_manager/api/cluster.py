@@ -1,4 +1,4 @@
-"""`/ring` and `/memberlist`: the nodes, the leader, forgetting a node, and comparing the shared map with storage."""
+"""`/ring` and `/memberlist`: list and remove nodes, show the leader, and resync the cluster with storage."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from acme_manager.errors import InvalidRequest
 routes = Blueprint("cluster", __name__)
 resync_routes = Blueprint("resync", __name__, url_prefix="/api/v1/operations")
 
-_PATIENCE = 240.0  # seconds; a hundred thousand secrets take a minute or two
-_ELECTION = 30.0  # seconds; a node that has just started needs a few before it can lead
-_MOST = 1000  # keys in each list of the response; the counts are exact
+_PATIENCE = 240.0  # 100,000 secrets take a minute or two
+_ELECTION = 30.0  # a node that has just started needs a few seconds before it can lead
+_MOST = 1000  # in each list of the resync response; the counts are exact
 
 
 class ChangedKeys(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,12 +148,13 @@ async def memberlist() -> Response:
 
 
 def ring_record() -> dict[str, Any]:
-    """Return the members, and the current time. Fields that the Go program has too keep its names."""
-    cluster, shards = services().cluster, list[dict[str, Any]]()
-    for one in cluster.members():
-        facts = {"id": one["name"], "timestamp": one.get("heartbeat"), **one, "name": None, "heartbeat": None}
-        known = {name: value for name, value in facts.items() if value is not None}
-        shards.append({**known, "leader": one["name"] == cluster.leader()})
+    """Return the cluster's nodes and the current time. Fields that the Go program also has keep their Go names."""
+    cluster = services().cluster
+    shards = list[dict[str, Any]]()
+    for member in cluster.members():
+        fields = {"id": member["name"], "timestamp": member.get("heartbeat"), **member, "name": None, "heartbeat": None}
+        present_fields = {name: value for name, value in fields.items() if value is not None}
+        shards.append({**present_fields, "leader": member["name"] == cluster.leader()})
     return {"shards": shards, "now": services().clock.now()}
 
 
@@ -169,13 +170,13 @@ async def resync() -> Response:
     s.
     """
     with trio.fail_after(_PATIENCE):
-        done = await services().resync()
+        result = await services().resync()
     changed = {
         name: ChangedKeys(count=len(keys), keys=sorted(keys)[:_MOST])
-        for name, keys in msgspec.structs.asdict(done).items()
+        for name, keys in msgspec.structs.asdict(result).items()
         if isinstance(keys, list)
     }
-    return answer(filled(ResyncAnswer, done, **changed))
+    return answer(filled(ResyncAnswer, result, **changed))
 
 
 @resync_routes.post("/accept-storage")
@@ -197,6 +198,7 @@ async def accept_storage() -> Response:
 
 
 def _leader() -> Response:
-    if (name := services().cluster.leader()) is None:
+    name = services().cluster.leader()
+    if name is None:
         raise services().cluster.why_not()
     return answer(LeaderAnswer(name=name))

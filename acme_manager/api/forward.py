@@ -1,11 +1,11 @@
-"""Runs writes on the leader: other nodes forward them to it.
+"""Runs writes on the leader: other nodes forward write requests to the leader.
 
-Callers see no difference between nodes: status, headers and body are the same, and the node that returns the response
-to a write also shows the result from then on.
+Callers see no difference between nodes. Status, headers and body are the same, and after a node has returned the
+response to a write, reads from that node show the result.
 
-Over TLS, the leader has to show the certificate that it publishes in the ring, which needs no CA and no particular
-names. In a ring without a key, where anyone could publish one, this node's own takes its place: whoever shows that has
-its key. If the leader shows another, such as that of a proxy before it, a CA must vouch for that one.
+Over TLS, the leader must present the certificate that it publishes by gossip, which needs no CA and no particular
+names. Without a gossip key anyone could publish a certificate, so this node's own certificate is expected instead: a
+peer that presents it has its private key. Any other certificate, such as a proxy's, must be signed by a trusted CA.
 """
 
 from __future__ import annotations
@@ -47,48 +47,52 @@ _OTHER_KEYS = (
     "this node accepts the API key, but the leader '{leader}' doesn't: give all nodes the same 'api_key_hash' and "
     "'api_keys' in config.yml, which they read within 30 s"
 )
-_READ_AGAIN = 1.0  # seconds; many agents may wait for a leader
+_READ_AGAIN = 1.0  # many agents may be waiting for a leader
 _MAYBE_DONE = "The request may or may not have been carried out: check the result before you send the request again"
 _NO_SUCH_PAGE = KINDS[NotFound].title.encode()  # in problem documents as well as on pages
 
 
 class Waits(msgspec.Struct, frozen=True, kw_only=True):
-    """How long to wait for what, in seconds."""
+    """Timeouts and delays for forwarding a request to the leader, in seconds."""
 
     answer: float = 270.0  # for the leader's response if the caller sets no limit; only issuing takes this long
-    grace: float = 2.0  # on top of what the leader is given, so that it can report the timeout itself
-    leader: float = 5.0  # for there to be a leader; nothing has been done until then
+    grace: float = 2.0  # added to the leader's deadline, so that the leader can report the timeout itself
+    leader: float = 5.0  # for a leader to become reachable; nothing has been done until then
     pause: float = 0.1  # between attempts to reach the same leader
-    copy: float = 2.0  # for our copy of the shared map to receive what the leader has written
-    takeover: float = 3.0  # for a former leader to respond after all
+    copy: float = 2.0  # for this node's copy of the shared map to receive the leader's write
+    takeover: float = 3.0  # for a former leader's late response
 
 
 class Forwarder:
     """Runs handlers on this node while it is the leader, and otherwise on the leader."""
 
     def __init__(self, cluster: Cluster, tls: Tls, waits: Callable[[], Waits]) -> None:
-        self._cluster, self._tls, self._waits = cluster, tls, waits
+        self._cluster = cluster
+        self._tls = tls
+        self._waits = waits
         self._context = _Replaceable(ssl.PROTOCOL_TLS_CLIENT)
         self.wire = httpx.AsyncHTTPTransport(verify=self._context, trust_env=False, limits=_CONNECTIONS)
-        self._not_shown = b""  # the certificate in whose place the leader shows that of a CA
+        self._not_shown = b""  # expected from the leader, which presented a CA-signed one instead
 
     async def serve(self, request: ApiRequest, handler: Callable[[], Awaitable[Response]]) -> Response:
-        """Return the handler's response, wherever it ran.
+        """Run the handler on the leader, locally or by forwarding the request, and return the response.
 
-        Raises what the handler raises; NoQuorum, NotLeader or RingNotReady if there is no leader to ask; WrongStorage
-        if this node can't show the result; OutcomeUnknown if the leader received the request but did not respond; and
-        trio.TooSlowError if the caller's time runs out.
+        Raises the handler's errors; NoQuorum, NotLeader or RingNotReady if there is no leader; WrongStorage if this
+        node can't show the result; OutcomeUnknown if the leader received the request but did not respond; and
+        trio.TooSlowError if the caller's deadline passes.
         """
-        if (trouble := self._cluster.storage.trouble) is not None:
-            raise trouble
-        began, seconds = trio.current_time(), _seconds_of(request)
+        storage_error = self._cluster.storage.trouble
+        if storage_error is not None:
+            raise storage_error
+        started_at = trio.current_time()
+        caller_timeout = _seconds_of(request)
         while not self._cluster.leads():
             if HOP in request.headers:
                 return self._refusal(request)
             try:
-                answer = await self._pass_on(request, began + min(seconds, self._waits().answer))
-            except NotLeader as error:  # nothing has been done: the next leader may do it
-                if trio.current_time() >= began + min(seconds, self._waits().leader):
+                response = await self._pass_on(request, started_at + min(caller_timeout, self._waits().answer))
+            except NotLeader as error:  # nothing has been done, so the next leader can take the request
+                if trio.current_time() >= started_at + min(caller_timeout, self._waits().leader):
                     _log.warning(
                         "write request refused: it could not be forwarded to the leader, and nothing was changed. The "
                         "client can retry; if this repeats, check the Cluster page",
@@ -99,17 +103,18 @@ class Forwarder:
                 with trio.move_on_after(self._waits().pause):
                     await self._cluster.leader_changed()
             else:
-                await self._catch_up(request, answer.headers.get(STAMP))
-                return answer
-        with trio.fail_at(began + seconds):
-            answer = await handler()
-        answer.headers[STAMP] = self._cluster.stamp()
-        return answer
+                await self._catch_up(request, response.headers.get(STAMP))
+                return response
+        with trio.fail_at(started_at + caller_timeout):
+            response = await handler()
+        response.headers[STAMP] = self._cluster.stamp()
+        return response
 
     async def read(self, request: ApiRequest) -> Response | None:
-        """Return the leader's response to a read that this node can't answer yet, once there is one.
+        """Forward a read that this node can't answer yet, retrying until the leader responds.
 
-        None if this node is to answer by itself: it leads, or was asked as the leader. The caller sets a timeout.
+        Return None if this node must answer itself, because it is the leader or the request was forwarded to it. The
+        caller sets a timeout.
         """
         while not (self._cluster.leads() or HOP in request.headers):
             with suppress(Unavailable, trio.TooSlowError):
@@ -131,9 +136,10 @@ class Forwarder:
 
     async def _pass_on(self, request: ApiRequest, due: float) -> Response:
         body = await request.content()
-        leader, url = self._cluster.leader(), self._url()
-        deadline = f"{max(due - trio.current_time(), 0.001):.3f}"
-        outgoing = build(request, url, body, {HOP: self._cluster.name, DEADLINE: deadline})
+        leader = self._cluster.leader()
+        url = self._url()
+        seconds_left = f"{max(due - trio.current_time(), 0.001):.3f}"
+        outgoing = build(request, url, body, {HOP: self._cluster.name, DEADLINE: seconds_left})
         api_key = request.headers.get("X-API-Key", "")
         key_accepted = bool(api_key) and _accepts_api_key(api_key)
         if api_key and not key_accepted:
@@ -142,24 +148,25 @@ class Forwarder:
             outgoing.headers["X-API-Key"] = secrets.token_urlsafe()
         with trio.fail_at(due + self._waits().grace):
             async with background(partial(self._notice_takeover, leader)):
-                answer = await self._ask(outgoing, leader)
-        if answer.headers.get(HOP) == REFUSED:
+                response = await self._ask(outgoing, leader)
+        if response.headers.get(HOP) == REFUSED:
             raise NotLeader(f"'{leader}' is no longer the leader: retry in a few seconds", leader)
-        body, status = await answer.get_data(as_text=False), answer.status_code
-        if status == 405 or (status == 404 and _NO_SUCH_PAGE in body):  # it does not know the address
+        body = await response.get_data(as_text=False)
+        status = response.status_code
+        if status == 405 or (status == 404 and _NO_SUCH_PAGE in body):  # the leader does not have this route
             raise Unavailable(
                 f"the leader '{leader}' does not support this request, probably because it runs an older release: "
                 "upgrade all nodes, then retry",
                 60.0,
             )
-        if answer.headers.get("WWW-Authenticate") == API_KEY_CHALLENGE and key_accepted:
-            answer = problem_response(NotAuthenticated(_OTHER_KEYS.format(leader=leader)), request)
-        request.owner = answer.headers.get("Owner", "")
+        if response.headers.get("WWW-Authenticate") == API_KEY_CHALLENGE and key_accepted:
+            response = problem_response(NotAuthenticated(_OTHER_KEYS.format(leader=leader)), request)
+        request.owner = response.headers.get("Owner", "")
         request.passed_to = leader or str(url)
-        return answer
+        return response
 
     async def _notice_takeover(self, leader: str | None) -> None:
-        """Raise soon after the leader has changed: one that has lost its network will never respond."""
+        """Raise OutcomeUnknown soon after the leader has changed: a leader that lost its network never responds."""
         while self._cluster.leader() in {leader, None}:
             await self._cluster.leader_changed()
         await trio.sleep(self._waits().takeover)
@@ -179,10 +186,13 @@ class Forwarder:
             )
 
     def _url(self) -> httpx.URL:
-        """Return the leader's URL. Raises NotLeader, or what `why_not` returns, if there is none that may be used."""
-        text = self._cluster.leader_url()
+        """Return the leader's URL.
+
+        Raises NotLeader, or the cluster's reason for having no leader, if none is usable.
+        """
+        advertised_url = self._cluster.leader_url()
         leader = self._cluster.leader()
-        if text is None:
+        if advertised_url is None:
             reason = self._cluster.why_not()
             if leader and isinstance(reason, NotLeader):  # this node has just joined
                 raise NotLeader(
@@ -192,23 +202,26 @@ class Forwarder:
                 )
             raise reason
         try:
-            url = httpx.URL(text)
+            url = httpx.URL(advertised_url)
         except httpx.InvalidURL as error:
             raise NotLeader(
-                f"the leader '{leader}' advertises the invalid API URL '{text}' ({error}): correct "
+                f"the leader '{leader}' advertises the invalid API URL '{advertised_url}' ({error}): correct "
                 "-server.advertise-url on that node",
                 leader,
             ) from error
         if self._tls.server and not self._tls.admits_plain and url.scheme != "https":
             raise NotLeader(
                 f"the request was not forwarded, because this node requires TLS and the leader '{leader}' serves "
-                f"{text} without TLS: enable TLS on the leader",
+                f"{advertised_url} without TLS: enable TLS on the leader",
                 leader,
             )
         return url
 
     async def _ask(self, request: httpx.Request, leader: str | None) -> Response:
-        """Return the response to a request. Raises what `exchange` raises."""
+        """Send a request to the leader, trusting its expected certificate first and the CAs second.
+
+        Raises the same errors as `send_to_leader`.
+        """
         expected = self._cluster.proven_fact(leader, CERTIFICATE) or self._tls.certificate
         if expected != self._not_shown:
             try:
@@ -217,12 +230,12 @@ class Forwarder:
                 if distrust(error) is None:
                     raise
         try:
-            answer = await self._exchange(request, leader, b"")
+            response = await self._exchange(request, leader, b"")
         except NotLeader:
-            self._not_shown = b""  # it may be shown again
+            self._not_shown = b""  # the leader may present the expected certificate again
             raise
         self._not_shown = expected
-        return answer
+        return response
 
     async def _exchange(self, request: httpx.Request, leader: str | None, certificate: bytes) -> Response:
         try:
@@ -237,21 +250,21 @@ class Forwarder:
         return await exchange(self.wire, request, leader)
 
     async def look(self) -> Findings:
-        """Return whether requests reach the leader, with the reason if they don't; nothing until one is known."""
+        """Probe the leader for `/ready`, and return the error if it is unreachable. Empty until a leader is known."""
         leader = self._cluster.leader()
         if self._cluster.leads():
             return {PART: None}
-        if leader is None or self._cluster.leader_url() is None:  # the latter for a moment after this node has joined
+        if leader is None or self._cluster.leader_url() is None:  # the URL is unknown briefly after joining
             return {}
         try:
             url = self._url().copy_with(path="/health")
         except NotLeader as error:
             return {PART: str(error)}
         try:
-            headers = {"Connection": "close", HOP: self._cluster.name}  # the next look sees a certificate again
-            asked = httpx.Request("GET", url, headers=headers, extensions={"timeout": TIMEOUT.as_dict()})
+            headers = {"Connection": "close", HOP: self._cluster.name}  # a new connection rechecks the certificate
+            probe = httpx.Request("GET", url, headers=headers, extensions={"timeout": TIMEOUT.as_dict()})
             with trio.fail_after(_PATIENCE):
-                status = (await self._ask(asked, leader)).status_code
+                status = (await self._ask(probe, leader)).status_code
         except OutcomeUnknown:
             if not self._tls.refused:
                 return {
@@ -260,12 +273,12 @@ class Forwarder:
                         "log"
                     )
                 }
-            why = (  # in TLS 1.3 it does not say that: it may be as strict as this node
+            reason = (  # TLS 1.3 does not report this, but the leader is probably as strict as this node
                 f"the leader '{leader}' does not accept this node's TLS certificate as a client certificate "
                 f"({self._tls.refused}). Use a certificate from the CA in -server.tls-client-ca-file that allows "
                 "client authentication"
             )
-            return {PART: why}
+            return {PART: reason}
         except NotLeader as error:
             return {PART: str(error)}
         except trio.TooSlowError:
@@ -282,21 +295,21 @@ class Forwarder:
 
 
 def on_leader(action: str = "") -> Callable[[Handler], Handler]:
-    """Make a handler run on the leader, whichever node receives the request; `action` is its name in the audit log."""
+    """Return a decorator that runs a handler on the leader. `action` is the route's name in the audit log."""
 
     def decorate(handler: Handler) -> Handler:
         @recorded_as(action)
         @functools.wraps(handler)
-        async def anywhere(**arguments: Any) -> Response:
+        async def handle_on_leader(**arguments: Any) -> Response:
             return await serve_on_leader(partial(handler, **arguments))
 
-        return anywhere
+        return handle_on_leader
 
     return decorate
 
 
 async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Response:
-    """Return the handler's response to the current request, from the leader. Raises what `Forwarder.serve` raises."""
+    """Run the handler for the current request on the leader. Raises as `LeaderForwarder.run_on_leader` does."""
     return await cast("Forwarder", current_app.extensions[EXTENSION]).serve(current_request(), handler)
 
 
@@ -321,15 +334,15 @@ def _seconds_of(request: ApiRequest) -> float:
     return seconds
 
 
-# The leader's API, as this node reaches it.
+# The HTTP client for the leader's API.
 
 PART = "forwarding"  # in /ready
-CERTIFICATE = "tls"  # the fact that holds a node's certificate
+CERTIFICATE = "tls"  # the gossiped node attribute that holds a node's certificate
 _CONNECTIONS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
-_PATIENCE = 5.0  # seconds for a response that needs no work
-REFUSED = "refused"  # as HOP in a response: nothing was done
+_PATIENCE = 5.0
+REFUSED = "refused"  # the value of the hop header in a response if nothing was done
 DEADLINE = PREFIX + "Deadline"  # how many seconds the caller will wait
-STAMP = PREFIX + "Stamp"  # how recent a copy must be to show what was written
+STAMP = PREFIX + "Stamp"  # the version of the shared map that contains the write
 
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
 _WORDS: Mapping[type[httpx.HTTPError], str] = {
@@ -338,7 +351,7 @@ _WORDS: Mapping[type[httpx.HTTPError], str] = {
     httpx.ReadError: "the connection was lost",
     httpx.WriteError: "the connection was lost",
 }
-TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # how long to wait for a response is up to the caller
+TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # the caller limits the wait for a response
 _TRUST = "With a gossip encryption key (ring_keys), nodes learn and trust each other's TLS certificates automatically"
 
 # RFC 9110 section 7.6.1, and similar headers that older programs send.
@@ -348,13 +361,13 @@ _HOP_BY_HOP = frozenset(
         "transfer-encoding", "upgrade",
     }
 )  # fmt: skip
-# We have the whole body, so its length is computed again and nobody waits for permission to send it.
+# The whole body is buffered, so its length is computed again and `Expect` is not needed.
 _NOT_PASSED_ON = _HOP_BY_HOP | {"host", "content-length", "expect", "http2-settings", "x-request-id", "x-forwarded-for"}
 _NOT_BROUGHT_BACK = _HOP_BY_HOP | {"content-length", "date"}
 
 
 class _Replaceable(ssl.SSLContext):
-    """Stands for the context in use, which changes: httpx takes one for good."""
+    """Delegates to a replaceable SSL context, because an httpx transport keeps its context permanently."""
 
     current: ssl.SSLContext
 
@@ -363,15 +376,15 @@ class _Replaceable(ssl.SSLContext):
 
 
 def _publish(cluster: Cluster, tls: Tls) -> None:
-    """Tell the other nodes which certificate this one shows, and whether they should use TLS.
+    """Publish this node's certificate to the other nodes, and whether they should connect with TLS.
 
-    In a ring without a key, nodes that have no TLS yet can't know that certificate: as long as this one serves requests
-    without TLS, that is how it is reached.
+    Without a gossip key, nodes that have no TLS yet can't learn the certificate. This node is then reached without TLS
+    for as long as it accepts plain HTTP.
     """
     if tls.certificate or cluster.proven_fact(cluster.name, CERTIFICATE):
         cluster.put_fact(CERTIFICATE, tls.certificate)
-    known = cluster.proven_fact(cluster.name, CERTIFICATE) is not None
-    cluster.use_tls(tls.server is not None and (known or not tls.admits_plain))
+    is_certificate_published = cluster.proven_fact(cluster.name, CERTIFICATE) is not None
+    cluster.use_tls(tls.server is not None and (is_certificate_published or not tls.admits_plain))
 
 
 @asynccontextmanager
@@ -383,24 +396,26 @@ async def open_forwarder(cluster: Cluster, tls: Tls, waits: Callable[[], Waits] 
 
 
 def build(request: ApiRequest, url: httpx.URL, body: bytes, extra: dict[str, str]) -> httpx.Request:
-    """Return the same request for another address: method, path, query, headers and body as received."""
+    """Copy a request for another URL, with the method, path, query, headers and body as received."""
     headers = [
         (name, value)
         for name, value in request.scope["headers"]
         if not _dropped(name.decode("latin-1"), _NOT_PASSED_ON, request.headers.getlist("Connection"))
     ]
     client = request.scope.get("client")
-    callers = [*request.headers.getlist("X-Forwarded-For"), *([client[0]] if client else [])]
-    own = {"X-Request-ID": request.request_id, "X-Forwarded-For": ", ".join(callers), **extra}
+    client_addresses = list(request.headers.getlist("X-Forwarded-For"))
+    if client:
+        client_addresses.append(client[0])
+    added_headers = {"X-Request-ID": request.request_id, "X-Forwarded-For": ", ".join(client_addresses), **extra}
     headers = [(b"Host", url.netloc), (b"Content-Length", b"%d" % len(body)), *headers]
-    headers += [(name.encode(), value.encode("latin-1")) for name, value in own.items() if value]
+    headers += [(name.encode(), value.encode("latin-1")) for name, value in added_headers.items() if value]
     target = request.scope["raw_path"] + (b"?" + request.query_string if request.query_string else b"")
     extensions = {"timeout": TIMEOUT.as_dict(), "target": target}
     return httpx.Request(request.method, url, headers=headers, stream=_Body(body), extensions=extensions)
 
 
 class _Body(httpx.AsyncByteStream):
-    """A body in one piece. httpx's own is a generator, which a failed write leaves to the garbage collector."""
+    """A request body in one chunk. httpx uses a generator, which a failed write leaves to the garbage collector."""
 
     def __init__(self, content: bytes) -> None:
         self._rest = content
@@ -411,37 +426,40 @@ class _Body(httpx.AsyncByteStream):
     async def __anext__(self) -> bytes:
         if not self._rest:
             raise StopAsyncIteration
-        content, self._rest = self._rest, b""
+        content = self._rest
+        self._rest = b""
         return content
 
 
 async def exchange(wire: httpx.AsyncBaseTransport, request: httpx.Request, leader: str | None) -> Response:
-    """Send the request, and return the response as ours.
+    """Send the request, and convert the leader's response to a Quart response.
 
-    Raises NotLeader if nothing was sent, and OutcomeUnknown if something may have been.
+    Raises NotLeader if nothing was sent, and OutcomeUnknown if the request may have been sent.
     """
     server = f"the leader '{leader}' at {request.url.scheme}://{request.url.netloc.decode()}"
     try:
-        answer = await wire.handle_async_request(request)
+        leader_response = await wire.handle_async_request(request)
         try:
-            body = b"".join([part async for part in answer.aiter_raw()])
+            body = b"".join([chunk async for chunk in leader_response.aiter_raw()])
         finally:
             with trio.move_on_after(1, shield=True):
-                await answer.aclose()
+                await leader_response.aclose()
     except httpx.HTTPError as error:
-        why = _WORDS.get(type(error)) or _reason(error)
+        reason = _WORDS.get(type(error)) or _reason(error)
         if isinstance(error, _NOT_SENT):
             raise NotLeader(
-                f"{server} can't be reached: {why}. Check that the leader is running and that this node can "
+                f"{server} can't be reached: {reason}. Check that the leader is running and that this node can "
                 "connect to it",
                 leader,
             ) from error
-        raise OutcomeUnknown(f"{server} did not respond ({why}). {_MAYBE_DONE}") from error
-    named = answer.headers.get_list("Connection")
-    items = answer.headers.multi_items()
-    kept = Headers([(name, value) for name, value in items if not _dropped(name, _NOT_BROUGHT_BACK, named)])
-    response = Response(body, answer.status_code)
-    response.headers = kept
+        raise OutcomeUnknown(f"{server} did not respond ({reason}). {_MAYBE_DONE}") from error
+    connection_headers = leader_response.headers.get_list("Connection")
+    items = leader_response.headers.multi_items()
+    headers = Headers(
+        [(name, value) for name, value in items if not _dropped(name, _NOT_BROUGHT_BACK, connection_headers)]
+    )
+    response = Response(body, leader_response.status_code)
+    response.headers = headers
     response.content_length = len(body)
     return response
 
@@ -454,7 +472,7 @@ def _dropped(name: str, dropped: frozenset[str], connection: Iterable[str]) -> b
 
 
 def _reason(error: BaseException) -> str:
-    """Return the text of the innermost cause that has one, as the libraries in between don't pass it on."""
+    """Return the text of the innermost cause that has a text, because the wrapping libraries drop it."""
     *_, cause = (cause for cause in causes(error) if str(cause) or cause is error)
     if isinstance(cause, ssl.SSLCertVerificationError):
         remedy = f"{_TRUST}. {runbook()['encryption'].advice}"

@@ -1,6 +1,6 @@
-"""Routes for the agents on hosts: their packages, changes to wait for, and reports of what is installed and served.
+"""Routes for agents: packages, long polling for changes, deployment reports, discovery and enrollment.
 
-Those for who has a code, and no token yet, are for further nodes as well.
+The invitation routes are for callers that have a code but no token yet, which includes new cluster nodes.
 """
 
 from __future__ import annotations
@@ -47,10 +47,11 @@ discovery_routes = Blueprint("discovery", __name__, url_prefix="/api/v1/discover
 # Agents use this older path, because servers of earlier releases have no other.
 finding_routes = Blueprint("findings", __name__, url_prefix="/api/v1/findings")
 
-_WAIT, _LONGEST = "25", 300  # seconds
+_WAIT = "25"
+_LONGEST = 300
 package_routes = Blueprint("packages", __name__, url_prefix="/install/packages")
 
-_PART = 64 * 1024  # bytes to read at a time
+_PART = 64 * 1024
 
 
 class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -137,9 +138,12 @@ async def take_report() -> Response:
     together. A report is kept until the host is removed on the Hosts page. If a host has not reported for seven days,
     its report is considered stale, and can be dropped to make room for other hosts.
     """
-    caller, report = require_token(), await read_body(Report)
-    sees = partial(services().hosts.covers, caller.read_access, caller.username) if caller.read_access.limited else None
-    services().reports.take(caller.username, report, sees=sees, sender=caller.id)
+    caller = require_token()
+    report = await read_body(Report)
+    is_visible = (
+        partial(services().hosts.covers, caller.read_access, caller.username) if caller.read_access.limited else None
+    )
+    services().reports.take(caller.username, report, sees=is_visible, sender=caller.id)
     return Response(b"", 204)
 
 
@@ -188,16 +192,16 @@ async def list_hosts() -> Response:
     the scope `read`.
     """
     caller = require_token(Scope.READ)
-    issuer, domain, name = (current_request().args.get(one, "") for one in ("issuer", "domain", "name"))
+    issuer, domain, name = (current_request().args.get(parameter, "") for parameter in ("issuer", "domain", "name"))
     if not name and not (issuer and domain):
         raise InvalidRequest(
             "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
             "domain" if issuer else "issuer",
         )
     certificate = services().certificates.find(CertificateId(caller.username, issuer, domain, name), caller.read_access)
-    if not services().worker_runs.has_ended(HOSTS):  # agents delete what no other host lists
+    if not services().worker_runs.has_ended(HOSTS):  # agents delete certificates that no other host lists
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
-    return answer([_shown(certificate, host, one) for host, one in services().reports.of(certificate.id)])
+    return answer([_shown(certificate, host, installed) for host, installed in services().reports.of(certificate.id)])
 
 
 def _shown(certificate: Certificate, host: HostReport, installed: Installed) -> HostAnswer:
@@ -213,8 +217,8 @@ def _shown(certificate: Certificate, host: HostReport, installed: Installed) -> 
     )
 
 
-# A long poll, not a stream: each response ends, so any proxy passes it on, and a server that stops need not wait for
-# any.
+# Long polling instead of a stream: each response ends, so every proxy forwards it, and a stopping server need not wait
+# for open streams.
 
 
 @event_routes.get("")
@@ -231,32 +235,37 @@ async def wait_for_change() -> Response:
     `redeliver` if, within the last ten minutes, a user has asked an agent to deliver a certificate to its destination
     again.
     """
-    request, caller = current_request(), require_any_token()
-    seconds, known = _seconds(request.args.get("wait") or _WAIT), request.args.get("digest", "")
-    among = dict.fromkeys(f"{caller.username}/{one}" for one in request.args.getlist("certificate") if one)
-    began = trio.current_time()
+    request = current_request()
+    caller = require_any_token()
+    wait_seconds = _seconds(request.args.get("wait") or _WAIT)
+    previous_digest = request.args.get("digest", "")
+    watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in request.args.getlist("certificate") if name)
+    started_at = trio.current_time()
     try:
-        await services().changes.wait(caller, known, seconds, among)
+        await services().changes.wait(caller, previous_digest, wait_seconds, watched_keys)
     finally:
-        request.waited = trio.current_time() - began
+        request.waited = trio.current_time() - started_at
     access = require_any_token().read_access
-    if not among:
+    if not watched_keys:
         await services().changes.prepare(access)
-    digest = services().changes.digest(access, among)
-    changed = digest != known
-    certificates = services().changes.listing(access, among) if changed else ()
-    found: dict[str, Any] = {"digest": digest, "changed": changed}
-    if wished := services().reports.to_redeliver(
-        caller.username, partial(services().hosts.covers, access, caller.username)
-    ):
-        found["redeliver"] = wished
-    before = encode(found).removesuffix(b"}") + b',"certificates":'
-    return answer_list((convert(one, ChangedCertificate, from_attributes=True) for one in certificates), before, b"}")
+    digest = services().changes.digest(access, watched_keys)
+    changed = digest != previous_digest
+    certificates = services().changes.listing(access, watched_keys) if changed else ()
+    fields: dict[str, Any] = {"digest": digest, "changed": changed}
+    is_visible = partial(services().hosts.covers, access, caller.username)
+    redeliveries = services().reports.to_redeliver(caller.username, is_visible)
+    if redeliveries:
+        fields["redeliver"] = redeliveries
+    prefix = encode(fields).removesuffix(b"}") + b',"certificates":'
+    return answer_list(
+        (convert(certificate, ChangedCertificate, from_attributes=True) for certificate in certificates), prefix, b"}"
+    )
 
 
 def _seconds(text: str) -> float:
     with suppress(ValueError):
-        if 0 <= (seconds := float(text)) <= _LONGEST:
+        seconds = float(text)
+        if 0 <= seconds <= _LONGEST:
             return seconds
     raise InvalidRequest(f"'wait' must be a number of seconds from 0 to {_LONGEST}, not '{text[:40]}'", "wait")
 
@@ -325,30 +334,34 @@ async def admit_host() -> Response:
     `token` in the response is empty. To report a failed setup, send the error message in `trouble`. The server then
     only records the error, and the enrollment token stays valid.
     """
-    params, request, codes = await read_body(HostParams), current_request(), services().host_codes
-    present = require_token() if sends_token() else None
+    params = await read_body(HostParams)
+    request = current_request()
+    codes = services().host_codes
+    existing_token = require_token() if sends_token() else None
     invitation = await find_invitation(InvitationCode.read(params.code).host_id)
-    certificate, bearer = codes.certificate(invitation), ""
+    certificate = codes.certificate(invitation)
+    bearer = ""
     if params.host:
         check_host(params.host)
         request.audited = f"{certificate.owner}/{params.host}"
     if params.host and params.trouble:
         request.failure = await codes.note_trouble(invitation, params.host, params.trouble)
     elif params.host:
-        token, bearer = await codes.admit(invitation, params.host, present, by=current_place())
-        before = {"token": present.id, **facts_of(present)} if present else None
+        token, bearer = await codes.admit(invitation, params.host, existing_token, by=current_place())
+        before = {"token": existing_token.id, **facts_of(existing_token)} if existing_token else None
         request.changed = difference(before, {"token": token.id, **facts_of(token)})
         if bearer:
             _audit_host_token(token, invitation)
     else:
         request.action = None
-    names = [str(one) for one in certificate.identifiers]
-    entry, key_type = entry_of(certificate), key_type_for(certificate.encryption)
+    names = [str(identifier) for identifier in certificate.identifiers]
+    entry = entry_of(certificate)
+    key_type = key_type_for(certificate.encryption)
     return answer(filled(HostCodeAnswer, certificate, names=names, certificate=entry, token=bearer, key_type=key_type))
 
 
 def _audit_host_token(token: Token, invitation: Invitation) -> None:
-    """Record a host's new token in the audit log as created by whoever created the install command."""
+    """Record a host's new token in the audit log, attributed to the creator of the install command."""
     if not invitation.actor:  # an earlier release created the command
         return
     sender = sender_of(current_request(), services().cluster)
@@ -360,21 +373,25 @@ def _audit_host_token(token: Token, invitation: Invitation) -> None:
 
 
 async def find_invitation(id: str) -> Invitation:
-    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and what storage does.
+    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors.
 
-    The same wrong code counts once: hundreds of hosts may be made from an image that has it, behind one address.
+    A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
     """
-    invitations, source = services().invitations, current_source()
-    now, again = trio.current_time(), invitations.missing.get(id)
-    if not again and (wait := invitations.wrong.wait(*source, now)) > 0:
-        raise RateLimited(
-            "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the code, "
-            "and try again in a minute",
-            wait,
-        )
+    invitations = services().invitations
+    source = current_source()
+    now = trio.current_time()
+    is_repeated = invitations.missing.get(id)
+    if not is_repeated:
+        wait_seconds = invitations.wrong.wait(*source, now)
+        if wait_seconds > 0:
+            raise RateLimited(
+                "too many invalid enrollment tokens or invitation codes were sent from your IP address: check the "
+                "code, and try again in a minute",
+                wait_seconds,
+            )
     try:
         return await invitations.find(id)
     except NotFound:
-        if not again:
+        if not is_repeated:
             invitations.wrong.failed(*source, now)
         raise

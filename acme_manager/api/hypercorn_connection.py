@@ -1,10 +1,10 @@
-"""One client's connection: Hypercorn's protocol code, with limits that Hypercorn's own worker lacks.
+"""Serves one client connection with Hypercorn's protocol code, adding limits that Hypercorn's own worker lacks.
 
-That worker waits for ever for a client that sends its headers byte by byte or does not read its response, an error in
-one connection's protocol ends the whole server, and it starts a task per request just to time idleness. Its connection
-class is not a public interface, and only this module may use Hypercorn's internals. pyproject.toml pins the minor
-version, tests/unit/api/test_hypercorn_connection.py detects changes to the internals, and tests/unit/api/test_server.py
-covers every limit.
+Hypercorn's worker waits forever for a client that sends its headers byte by byte or does not read its response. A
+protocol error in one connection ends the whole server, and the worker starts a task per request just to time idleness.
+Hypercorn's connection class is not a public interface, and only this module may use Hypercorn's internals.
+pyproject.toml pins the minor version, tests/unit/api/test_hypercorn_connection.py detects changes to the internals, and
+tests/unit/api/test_server.py covers every limit.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ prevent_header_backtracking()
 _log = structlog.get_logger(__name__)
 
 
-_LAST_CALL = 0.25  # seconds; a proxy uses its busy connections again by then
-_PART = 64 * 1024  # bytes of a response to collect before they are sent
+_LAST_CALL = 0.25  # a proxy reuses its busy connections within this time
+_PART = 64 * 1024
 _ASCII = bytes(range(128))
-_INTERNAL_ERROR = 2  # of HTTP/2 (RFC 9113 section 7)
+_INTERNAL_ERROR = 2  # RFC 9113 section 7
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 
 
@@ -57,20 +57,21 @@ class ConnectionTimeouts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Context(WorkerContext):
-    """What all connections of a server share."""
+    """The state that all connections of a server share: timeouts, capacity, idle timers and pending writes."""
 
     def __init__(self, limits: ConnectionTimeouts) -> None:
         super().__init__(None)
-        self.limits, self.capacity = limits, Capacity.here()
+        self.limits = limits
+        self.capacity = Capacity.here()
         self.idle: dict[IdleTimer, None] = {}  # in the order in which they became idle
         self._open = 0
         self._drained = inf
         self._writes: set[trio.CancelScope] = set()
 
     async def stop(self) -> float:
-        """Close each connection after its next response, or soon. Return the time by which all are closed.
+        """Close each connection after its next response, or soon if idle. Return the deadline for all to be closed.
 
-        Idle ones get a moment: the next request may be on its way, and nobody could tell whether it was carried out.
+        Idle connections get a grace period: a request may be in transit, and its client could not know the outcome.
         """
         self._drained = trio.current_time() + self.limits.drain
         await self.terminated.set()
@@ -82,30 +83,33 @@ class Context(WorkerContext):
 
     @contextmanager
     def counted(self) -> Iterator[int]:
-        """Count a connection while the block runs. Yields how many there are too many.
+        """Count a connection while the block runs, and yield the number of connections over the limit.
 
-        If there is no room for it, the one that has been idle for longest is closed: clients expect that of any.
+        At the limit, the connection that has been idle longest is closed to make room. Clients expect that to happen.
         """
         self._open += 1
         try:
-            beyond = max(0, self._open - self.capacity.connections)
-            if beyond and (longest := next((one for one in self.idle if one.has_served), None)):
-                longest.hurry()
-                beyond = 0
-            yield beyond
+            excess = max(0, self._open - self.capacity.connections)
+            if excess:
+                longest_idle = next((timer for timer in self.idle if timer.has_served), None)
+                if longest_idle:
+                    longest_idle.hurry()
+                    excess = 0
+            yield excess
         finally:
             self._open -= 1
 
     async def first_byte(self, stream: trio.SocketStream) -> bytes:
-        """Return what a client begins with, which stays to be read. Empty if it says nothing in time, or has gone."""
-        timer, found = IdleTimer(self), b""
+        """Return the client's first byte without consuming it. Empty on a timeout or if the client has disconnected."""
+        timer = IdleTimer(self)
+        first_byte = b""
         await timer.restart()
         try:
             with timer.watch(trio.current_time() + self.limits.header), suppress(OSError):
-                found = await stream.socket.recv(1, MSG_PEEK)
+                first_byte = await stream.socket.recv(1, MSG_PEEK)
         finally:
             self.idle.pop(timer, None)
-        return found
+        return first_byte
 
     @contextmanager
     def writing(self) -> Iterator[trio.CancelScope]:
@@ -120,9 +124,9 @@ class Context(WorkerContext):
 
 
 class IdleTimer:
-    """Closes a connection that is idle for too long, by setting a deadline for the read that is waiting anyway.
+    """Closes a connection that is idle for too long, by setting a deadline on the pending read.
 
-    It has the interface of Hypercorn's own timer (a task that sleeps), so that Hypercorn's code drives it.
+    The class has the interface of Hypercorn's own timer (a sleeping task), so that Hypercorn's code can drive it.
     """
 
     def __init__(self, context: Context) -> None:
@@ -135,10 +139,10 @@ class IdleTimer:
         """Start timing: the connection has become idle."""
         self._context.idle.pop(self, None)
         self._context.idle[self] = None
-        left = self._context.limits.idle
+        seconds_left = self._context.limits.idle
         if self._context.terminated.is_set():
-            left = 0.0 if self.has_served else min(left, _LAST_CALL)
-        self._move(trio.current_time() + left)
+            seconds_left = 0.0 if self.has_served else min(seconds_left, _LAST_CALL)
+        self._move(trio.current_time() + seconds_left)
 
     async def stop(self) -> None:
         """Stop timing: a request has arrived."""
@@ -147,7 +151,7 @@ class IdleTimer:
         self._move(inf)
 
     def hurry(self, left: float = 0.0) -> None:
-        """Close the connection, which is idle, in so many seconds: the server is stopping, or has no room left."""
+        """Close the idle connection after `delay_seconds`, because the server is stopping or is at its limit."""
         self._context.idle.pop(self, None)
         self._move(trio.current_time() + left)
 
@@ -204,21 +208,22 @@ class Connection(TCPServer):
             await self._write()
 
     async def _reset_broken_off(self) -> None:
-        """Tell clients with HTTP/2 which responses have ended before they were whole: they would wait for the rest."""
+        """Reset the HTTP/2 streams whose response was aborted, because their clients would wait for the rest."""
         protocol = self.protocol.protocol
         if not isinstance(protocol, H2Protocol):
             return
-        for id, buffer in tuple(protocol.stream_buffers.items()):
-            if id not in protocol.streams and not buffer._complete:  # noqa: SLF001 `complete` also means: sent
-                stream = protocol.connection.streams.get(id)
-                if stream is not None and not stream.closed:  # by its client
-                    protocol.connection.reset_stream(id, _INTERNAL_ERROR)
-                await buffer.close()  # only then: a closed one would look like the end of a whole response
+        for stream_id, buffer in tuple(protocol.stream_buffers.items()):
+            if stream_id not in protocol.streams and not buffer._complete:  # noqa: SLF001 `complete` also requires that the data was sent
+                stream = protocol.connection.streams.get(stream_id)
+                if stream is not None and not stream.closed:  # the client may have closed it
+                    protocol.connection.reset_stream(stream_id, _INTERNAL_ERROR)
+                await buffer.close()  # only after the reset: a closed buffer looks like the end of a complete response
                 await self.protocol_send(RawData(protocol.connection.data_to_send()))
 
     async def _write(self) -> None:
         async with self.send_lock:
-            data, self._unsent = bytes(self._unsent), bytearray()
+            data = bytes(self._unsent)
+            self._unsent = bytearray()
             with self._shared.writing() as scope:
                 try:
                     await self.stream.send_all(data)
@@ -229,34 +234,36 @@ class Connection(TCPServer):
 
     async def _read_data(self) -> None:
         if isinstance(self.protocol.protocol, H11Protocol):
-            stopping = self._shared.terminated.is_set
-            self.protocol.protocol.connection = Http1(self.config.h11_max_incomplete_size, stopping)
+            is_stopping = self._shared.terminated.is_set
+            self.protocol.protocol.connection = Http1(self.config.h11_max_incomplete_size, is_stopping)
         with self._reading:
             await self._read()
         await self.protocol.handle(Closed())
 
     async def _read(self) -> None:
-        head_due = trio.current_time() + self._shared.limits.header
+        head_deadline = trio.current_time() + self._shared.limits.header
         while True:
             data = b""
             try:
-                with self._timer.watch(head_due):
+                with self._timer.watch(head_deadline):
                     data = bytes(await self.stream.receive_some(MAX_RECV))
             except (trio.ClosedResourceError, trio.BrokenResourceError):
                 pass
             if not data:
                 break
             await self.protocol.handle(RawData(data if data.isascii() else self._encoded(data)))
-            head_due = min(head_due, trio.current_time() + self._shared.limits.header) if self._in_head() else inf
+            head_deadline = (
+                min(head_deadline, trio.current_time() + self._shared.limits.header) if self._in_head() else inf
+            )
 
     def _encoded(self, data: bytes) -> bytes:
-        """Return data with the request line as h11 accepts it: curl sends `?q=bücher` as it was typed."""
+        """Percent-encode the non-ASCII characters of a request line, which h11 refuses. curl sends `?q=bücher` as is."""
         protocol = self.protocol.protocol
         if not isinstance(protocol, H11Protocol) or protocol.connection.their_state is not h11.IDLE or self._in_head():
             return data
-        line, end, rest = data.partition(b"\n")
+        line, newline, rest = data.partition(b"\n")
         try:
-            return quote(line.decode(), safe=_ASCII).encode() + end + rest
+            return quote(line.decode(), safe=_ASCII).encode() + newline + rest
         except UnicodeDecodeError:
             return data
 
@@ -268,15 +275,16 @@ class Connection(TCPServer):
         return protocol.connection.their_state is h11.IDLE and bool(protocol.connection.trailing_data[0])
 
     def _in_answer(self) -> bool:
-        """Return whether a response is being sent whose parts can be combined, as each write is expensive.
+        """Return whether a response is being sent whose chunks can be combined, as each write is expensive.
 
-        False if the response has `X-Accel-Buffering: no`, which tells proxies too that the reader waits for each part.
+        False if the response has `X-Accel-Buffering: no`, which also signals to proxies that the client waits for each
+        chunk.
         """
         protocol = self.protocol.protocol
         if not isinstance(protocol, H11Protocol) or protocol.connection.our_state is not h11.SEND_BODY:
             return False
-        answer = getattr(protocol.stream, "response", None)  # missing for Hypercorn's own responses
-        return answer is None or _UNBUFFERED not in answer["headers"]
+        response = getattr(protocol.stream, "response", None)  # missing for Hypercorn's own responses
+        return response is None or _UNBUFFERED not in response["headers"]
 
 
 _ABSOLUTE = re.compile(rb"https?://([^/?#@]+)(/[^?]*)?(\?.*)?", re.IGNORECASE)
@@ -284,19 +292,22 @@ _HTTP2 = b"2.0"
 
 
 class Http1(h11.Connection):
-    """Reads HTTP/1.1 for Hypercorn as a proxy before the server does: where each request begins, and where it leads.
+    """An h11 connection that agrees with a reverse proxy on where each request begins and which path it targets.
 
-    Such a proxy may let strangers reach only one path. What it checks must be all that they can ask for.
+    A proxy may restrict outside clients to one path, so they must not be able to send requests that the proxy has not
+    checked.
 
-    Once `stopping` returns true, a response says that it is the last: no further request then meets the end.
+    Once `is_stopping` returns True, responses have `Connection: close`, so that no further request races with the
+    shutdown.
     """
 
     def __init__(self, most: int, stopping: Callable[[], bool]) -> None:
         super().__init__(h11.SERVER, max_incomplete_event_size=most)
-        self._has_begun, self._stopping = False, stopping
+        self._has_begun = False
+        self._stopping = stopping
 
     def send_with_data_passthrough(self, event: h11.Event) -> list[bytes] | None:
-        """Return an event as it is sent, in parts."""
+        """Serialize an event into chunks, adding `Connection: close` to a response while the server is stopping."""
         if isinstance(event, h11.Response) and self._stopping():
             headers = [*event.headers, (b"connection", b"close")]
             event = h11.Response(status_code=event.status_code, headers=headers)
@@ -313,8 +324,9 @@ class Http1(h11.Connection):
                 "this connection already uses HTTP/1.1: open a new connection to use HTTP/2", error_status_hint=505
             )
         self._has_begun = True
-        # Hypercorn would change to HTTP/2 for `Upgrade: h2c`. Then the proxy only copies bytes, and checks no further
-        # request. Whoever wants HTTP/2 begins with it, or says so in the TLS handshake (RFC 9113 section 3).
+        # Hypercorn would switch to HTTP/2 for `Upgrade: h2c`. The proxy would then only copy bytes, and check no
+        # further request. An HTTP/2 client must start with HTTP/2, or negotiate it in the TLS handshake (RFC 9113
+        # section 3).
         headers = [(name, value) for name, value in request.headers if name != b"upgrade"]
         target = request.target
         if not target.startswith(b"/"):
@@ -327,7 +339,7 @@ class Http1(h11.Connection):
 def _without_authority(
     request: h11.Request, headers: list[tuple[bytes, bytes]]
 ) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    """Return the path and the headers of a request for a whole URL, whose host counts (RFC 9112 section 3.2.2)."""
+    """Return the path and headers for a request to an absolute URL, whose host replaces `Host` (RFC 9112, 3.2.2)."""
     if request.target == b"*":
         return request.target, headers
     url = _ABSOLUTE.fullmatch(request.target)
@@ -336,5 +348,5 @@ def _without_authority(
             "the HTTP request line is invalid: its target must be a path, such as /health, or an absolute URL",
             error_status_hint=400,
         )
-    others = [(name, value) for name, value in headers if name != b"host"]
-    return (url[2] or b"/") + (url[3] or b""), [(b"host", url[1]), *others]
+    other_headers = [(name, value) for name, value in headers if name != b"host"]
+    return (url[2] or b"/") + (url[3] or b""), [(b"host", url[1]), *other_headers]

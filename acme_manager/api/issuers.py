@@ -1,4 +1,4 @@
-"""`/api/v1/issuers`: the CAs that a caller may use, their health, and what is left of their rate limits and of ours."""
+"""`/api/v1/issuers` and `/ratelimits`: the CAs that a caller may use, their health, and rate limit usage."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from acme_manager.util.concurrency import together
 
 routes = Blueprint("issuers", __name__, url_prefix="/api/v1/issuers")
 
-_PATIENCE = 1.0  # seconds, for a CA to return what this node does not remember
+_PATIENCE = 1.0  # for a CA to return information that this node has not cached
 rate_limit_routes = Blueprint("rate_limits", __name__)
 
 
@@ -121,7 +121,7 @@ async def list_issuers() -> Response:
     name is shown only with the admin API key, because the names may belong to other owners.
     """
     caller = require_caller()
-    return answer([record for record, _, _ in await issuer_records(issuers_of(caller), names=caller is None)])
+    return answer([issuer for issuer, _, _ in await issuer_records(issuers_of(caller), names=caller is None)])
 
 
 @routes.get("/<name>/trust")
@@ -148,35 +148,41 @@ async def root(name: str) -> Response:
 async def issuer_records(
     allowed: Callable[[str], bool], *, names: bool
 ) -> list[tuple[IssuerAnswer, IssuerConfig, IssuerFacts | None]]:
-    """Return the allowed issuers, sorted by name, with what the CAs say. `names` adds what concerns single domains."""
-    budgets = {name: one if names else one.without_names() for name, one in report(services().budgets).items()}
+    """Return the response, configuration and CA information of each allowed issuer, sorted by name.
+
+    `include_names` adds the rate limits of individual domains.
+    """
+    budgets = {name: budget if names else budget.without_names() for name, budget in report(services().budgets).items()}
     configs = [config for name, config in sorted(services().settings.issuers.items()) if allowed(name)]
-    facts = await together(_facts, configs)
-    return [(_shown(one, said, budgets[one.name]), one, said) for one, said in zip(configs, facts, strict=True)]
+    infos = await together(_facts, configs)
+    return [
+        (_shown(config, info, budgets[config.name]), config, info) for config, info in zip(configs, infos, strict=True)
+    ]
 
 
 def issuers_of(token: Token | None) -> Callable[[str], bool]:
-    """Return a filter for the issuers that a token sees; without a token, all."""
+    """Return a predicate for the issuer names that a token may see. Without a token, all issuers pass."""
     return lambda name: token is None or allows_issuer(token.issuers, name)
 
 
 async def _facts(config: IssuerConfig) -> IssuerFacts | None:
-    """Return what the CA says if it is healthy. Otherwise asking could create an account, or take long."""
-    finding = services().issuer_findings.get(config.name)
-    return await services().issuers.facts_of(config.name, _PATIENCE) if finding and finding.ok else None
+    """Return the CA's information, or None unless the CA is healthy: the query could create an account or be slow."""
+    health = services().issuer_findings.get(config.name)
+    return await services().issuers.facts_of(config.name, _PATIENCE) if health and health.ok else None
 
 
 def _shown(config: IssuerConfig, facts: IssuerFacts | None, budget: IssuerBudget) -> IssuerAnswer:
-    limits, finding = budget.limits, services().issuer_findings.get(config.name)
-    figures = {kind.value: str(limits.of(kind) or "none") for kind in LimitKind}
+    limits = budget.limits
+    health = services().issuer_findings.get(config.name)
+    limits_by_kind = {kind.value: str(limits.of(kind) or "none") for kind in LimitKind}
     return filled(
         IssuerAnswer,
         config,
         account=facts and facts.account,
-        health=finding and filled(IssuerHealthAnswer, finding),
-        limits={"preset": limits.preset, **figures, "renewals_exempt": limits.renewals_exempt},
-        budget=[filled(BudgetAnswer, one, limit=one.kind) for one in budget.levels],
-        paused=[filled(PauseAnswer, one) for one in budget.pauses],
+        health=health and filled(IssuerHealthAnswer, health),
+        limits={"preset": limits.preset, **limits_by_kind, "renewals_exempt": limits.renewals_exempt},
+        budget=[filled(BudgetAnswer, level, limit=level.kind) for level in budget.levels],
+        paused=[filled(PauseAnswer, pause) for pause in budget.pauses],
     )
 
 
@@ -190,7 +196,8 @@ async def rate_limits() -> Response:
     """
     if is_browser():
         return lead_to("ui/ratelimits")
-    caller, now = require_caller(), services().clock.now()
+    caller = require_caller()
+    now = services().clock.now()
     access = caller.read_access if caller else EVERYTHING
     return answer([usage_record(usage, now) for usage in services().rate_limits.list(access)])
 
@@ -214,7 +221,7 @@ def _remaining(seconds: float) -> str:
     """Return the time left as `1h5m`, `5m10s`, `10s`, or `expired`."""
     if seconds <= 0:
         return "expired"
-    minutes, rest = divmod(math.ceil(seconds), 60)
+    minutes, remaining_seconds = divmod(math.ceil(seconds), 60)
     if minutes >= 60:
         return f"{minutes // 60}h{minutes % 60}m"
-    return f"{minutes}m{rest}s" if minutes else f"{rest}s"
+    return f"{minutes}m{remaining_seconds}s" if minutes else f"{remaining_seconds}s"

@@ -100,21 +100,21 @@ async def replace_key() -> Response:
     if caller is not None:
         require_scope(caller, Scope.UPDATE)
         if params.end_tokens or params.owner not in {"", caller.username}:
-            where = "end_tokens" if params.end_tokens else "owner"
+            field = "end_tokens" if params.end_tokens else "owner"
             raise InvalidRequest(
-                f"'{where}' requires the admin API key: remove the field, or authenticate with X-API-Key", where
+                f"'{field}' requires the admin API key: remove the field, or authenticate with X-API-Key", field
             )
     certificate = services().certificates.present(id, caller)
     reason = revocation_reason(params.reason)
     operation = await start_key_replacement(certificate, reason, params.end_tokens, limited=caller is not None)
     readers = await services().emergencies.readers(certificate) if caller is None else ()
-    started = ReplaceKeyAnswer(
+    body = ReplaceKeyAnswer(
         operation=operation.id,
         old_serial=certificate.serial,
         key_generated_by=key_generator(certificate),
         readers=[Reader.of(token) for token in readers],
     )
-    return answer(started, 202)
+    return answer(body, 202)
 
 
 @routes.post("/hosts/lock-out")
@@ -164,11 +164,12 @@ def key_generator(certificate: Certificate) -> Literal["server", "host", "acme_c
 async def start_key_replacement(
     certificate: Certificate, reason: Reason, end_tokens: Collection[str], *, limited: bool
 ) -> Operation:
-    """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and note both for the audit log.
+    """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and record both for the audit log.
 
-    Raises InvalidRequest for a token that can't read the key, and what Emergencies.replace_keys raises.
+    Raises InvalidRequest for a token that can't read the key, and the errors of `replace_keys`.
     """
-    request, emergencies = current_request(), services().emergencies
+    request = current_request()
+    emergencies = services().emergencies
     readers = await emergencies.readers(certificate) if end_tokens else ()
     check_ending(end_tokens, readers)
     revoke_tokens = partial(revoke_noted, [token for token in readers if token.id in end_tokens])
@@ -179,12 +180,13 @@ async def start_key_replacement(
 
 
 async def lock_out(plan: LockOutPlan, reason: Reason) -> Sequence[Operation]:
-    """Revoke a host's tokens and certificates, and note that for the audit log. Return the operations that started.
+    """Revoke a host's tokens and certificates, record that for the audit log, and return the started operations.
 
-    The tokens go first: otherwise the agent would obtain a new certificate. The host's report goes last, so that the
-    same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
+    The tokens are revoked first: otherwise the agent would obtain a new certificate. The host's report is removed last,
+    so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
     """
-    request, emergencies = current_request(), services().emergencies
+    request = current_request()
+    emergencies = services().emergencies
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
@@ -221,4 +223,6 @@ def _lock_out_answer(plan: LockOutPlan, operations: Sequence[Operation]) -> Lock
         )
         for used in plan.certificates
     ]
-    return LockOutAnswer(tokens=tokens, certificates=certificates, operations=[started.id for started in operations])
+    return LockOutAnswer(
+        tokens=tokens, certificates=certificates, operations=[operation.id for operation in operations]
+    )

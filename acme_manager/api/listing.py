@@ -27,11 +27,12 @@ from acme_manager.services.certificate_store.versions import CertificateVersion
 from acme_manager.services.certificates.actions import Certificates
 from acme_manager.util.concurrency import aside
 
-SORTABLE, _SEARCHED = used_in(Use.API_SORT), used_in(Use.API_SEARCH)
+SORTABLE = used_in(Use.API_SORT)
+_SEARCHED = used_in(Use.API_SEARCH)
 _MOST_WITH_VERSIONS = 100
-_MANY = 2000  # certificates to filter and sort
+_MANY = 2000  # longer lists are filtered and sorted in a thread
 _TIMES = ("expires", "renewal_date")
-# The orders in which a change moves a certificate, mostly towards the end, and what says when that was
+# For each sort field whose value a change moves (mostly towards the end): the field with the time of that change.
 _CHANGED = dict.fromkeys((*_TIMES, "renewal_count"), "issued_at") | {"updated_at": "updated_at"}
 
 
@@ -150,10 +151,10 @@ class MetadataQuery(OneCertificate, frozen=True, kw_only=True):
 
 
 class Cursor(msgspec.Struct, frozen=True, array_like=True):
-    """Where a page ended: the key of its last certificate, and the value that the list was sorted by.
+    """The end of a page: the key of its last certificate, and that certificate's value of the sort field.
 
-    `newest` is when the last change had been as the first page was made. What has changed since is left out: somebody
-    may renew each certificate that they see, and would meet it again for ever.
+    `newest` is the time of the latest change when the first page was built. Certificates that changed later are left
+    out: otherwise a client that renews each listed certificate would get it again and again.
     """
 
     key: str
@@ -162,7 +163,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ListingPage(NamedTuple):
-    """The certificates of a page, how many precede them, and the number of matches. `newest` is that of Cursor."""
+    """The certificates of a page, the page's offset, and the number of matches. See PagingCursor for `newest`."""
 
     certificates: Sequence[Certificate]
     start: int
@@ -171,57 +172,65 @@ class ListingPage(NamedTuple):
 
 
 class Listing:
-    """The certificates that a metadata request asks for: filters, sort order and a page."""
+    """The parsed filters, sort order and paging of a request for the certificate list."""
 
     def __init__(self, args: MultiDict[str, str]) -> None:
         """Read the query string, ignoring unknown parameters. Raises InvalidRequest."""
-        given = args.to_dict()  # a missing key costs far less here
-        sort, words = given.get("sort", ""), words_in(given.get("q", ""))
+        params = args.to_dict()  # a missing key is much cheaper in a plain dict
+        sort = params.get("sort", "")
+        words = words_in(params.get("q", ""))
         if sort and sort.removeprefix("-") not in SORTABLE:
             message = f"'sort' must be one of {', '.join(SORTABLE)}, with a leading '-' for the reverse order"
             raise InvalidRequest(message, "sort")
-        self.issuer, self.domain, self.name = given.get("issuer", ""), given.get("domain", ""), given.get("name", "")
+        self.issuer = params.get("issuer", "")
+        self.domain = params.get("domain", "")
+        self.name = params.get("name", "")
         self.domain = bare_name(self.domain)
-        self.q = given.get("q", "").casefold()
-        self.serials = words[0] if len(words) == 1 else ()  # that `q` may mean, as in our records
+        self.q = params.get("q", "").casefold()
+        self.serials = words[0] if len(words) == 1 else ()  # serial numbers that `q` may mean, in stored form
         self.labels = wanted_labels(args.getlist("label"))
-        self.sort, self.descending = sort.removeprefix("-"), sort.startswith("-")
-        self.limit, self.offset = whole_number(given, "limit") or None, whole_number(given, "offset")
-        # Where the page before this one ended wins over `offset`, which is another place in the list as soon as a
-        # certificate has been added or deleted.
-        self.after = _read_cursor(given["after"], self.sort) if given.get("after") else None
-        self.versions = is_set(given, "versions")
+        self.sort = sort.removeprefix("-")
+        self.descending = sort.startswith("-")
+        self.limit = whole_number(params, "limit") or None
+        self.offset = whole_number(params, "offset")
+        # The cursor takes precedence over `offset`, which shifts whenever a certificate is added or deleted.
+        self.after = _read_cursor(params["after"], self.sort) if params.get("after") else None
+        self.versions = is_set(params, "versions")
 
     async def select(self, known: Certificates, access: Access) -> ListingPage:
-        """Return the page. Raises CertificateNotFound if a look-up finds nothing.
+        """Return the requested page.
 
-        Raises InvalidRequest for more certificates than versions can be read for.
+        Raises CertificateNotFound if a lookup by issuer and domain finds nothing, and InvalidRequest if versions are
+        requested for too many certificates.
         """
         await known.prepare(access)
         if self.issuer or self.domain or self.name or self.q or self.labels or self.sort or self.after:
-            found = await self._find(known, access)
-            start = bisect_left(found, True, key=self._follows) if self.after else self.offset
-            newest = self.after.newest if self.after else max(map(self._changed_at, found), default=0)
-            page = ListingPage(found[self._part(start)], start, len(found), newest)
+            matches = await self._find(known, access)
+            start = bisect_left(matches, True, key=self._follows) if self.after else self.offset
+            newest = self.after.newest if self.after else max(map(self._changed_at, matches), default=0)
+            page = ListingPage(matches[self._part(start)], start, len(matches), newest)
         else:
             certificates, total = known.page(access, self._part(self.offset))
             page = ListingPage(certificates, self.offset, total)
         if self.versions and len(page.certificates) > _MOST_WITH_VERSIONS:
-            told = (
+            message = (
                 f"'versions=true' works for at most {_MOST_WITH_VERSIONS} certificates at a time: add "
                 f"'limit={_MOST_WITH_VERSIONS}' and fetch the list in pages"
             )
-            raise InvalidRequest(told, "limit")
+            raise InvalidRequest(message, "limit")
         return page
 
     def _part(self, start: int) -> slice:
         return slice(start, None if self.limit is None else start + self.limit)
 
     def _follows(self, certificate: Certificate) -> bool:
-        """Return whether a certificate comes after the place where the last page ended."""
+        """Return whether a certificate comes after the end of the previous page."""
         assert self.after is not None
-        if self.sort and (own := self._sort_key(certificate)) != (last := self._comparable(self.after.value)):
-            return bool(own < last if self.descending else own > last)
+        if self.sort:
+            sort_value = self._sort_key(certificate)
+            cursor_value = self._comparable(self.after.value)
+            if sort_value != cursor_value:
+                return bool(sort_value < cursor_value if self.descending else sort_value > cursor_value)
         return certificate.key > self.after.key
 
     def links(self, path: str, args: MultiDict[str, str], page: ListingPage) -> str:
@@ -231,41 +240,52 @@ class Listing:
         """
         if self.limit is None:
             return ""
-        places: dict[str, dict[str, Any]] = {"first": {"offset": 0}}
+        paging_by_relation: dict[str, dict[str, Any]] = {"first": {"offset": 0}}
         if page.start:
-            places["prev"] = {"offset": max(0, page.start - self.limit)}
+            paging_by_relation["prev"] = {"offset": max(0, page.start - self.limit)}
         if page.certificates and page.start + self.limit < page.total:
             last = page.certificates[-1]
-            end = Cursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
-            after = msgspec.json.encode(end).decode()
-            places["next"] = {"offset": page.start + self.limit, "after": after}
-        places["last"] = {"offset": max(0, (page.total - 1) // self.limit * self.limit)}
-        kept = [(name, value) for name, value in args.items(multi=True) if name not in {"offset", "after"}]
-        return ", ".join(f'<{path}?{urlencode([*kept, *place.items()])}>; rel="{rel}"' for rel, place in places.items())
+            cursor = Cursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
+            after = msgspec.json.encode(cursor).decode()
+            paging_by_relation["next"] = {"offset": page.start + self.limit, "after": after}
+        paging_by_relation["last"] = {"offset": max(0, (page.total - 1) // self.limit * self.limit)}
+        other_params = [(name, value) for name, value in args.items(multi=True) if name not in {"offset", "after"}]
+        return ", ".join(
+            f'<{path}?{urlencode([*other_params, *paging.items()])}>; rel="{relation}"'
+            for relation, paging in paging_by_relation.items()
+        )
 
     async def _find(self, known: Certificates, access: Access) -> Sequence[Certificate]:
-        key, looked_up = "", self.issuer and self.domain
-        if self.name or looked_up:
+        key = ""
+        is_lookup = self.issuer and self.domain
+        if self.name or is_lookup:
             key = known.locate(CertificateId(access.owner or "", self.issuer, self.domain, self.name)).key
-        found = list(known.list(access, key))
-        if looked_up and not found:
+        certificates = list(known.list(access, key))
+        if is_lookup and not certificates:
             raise CertificateNotFound(key)
-        return found if looked_up else await aside(len(found) > _MANY, self._narrowed, found)
+        if is_lookup:
+            return certificates
+        return await aside(len(certificates) > _MANY, self._narrowed, certificates)
 
     def _narrowed(self, found: list[Certificate]) -> list[Certificate]:
         for field in ("issuer", "name"):
-            if wanted := getattr(self, field):
-                found = [one for one in found if getattr(one, field) == wanted]
+            required_value = getattr(self, field)
+            if required_value:
+                found = [certificate for certificate in found if getattr(certificate, field) == required_value]
         if self.domain:
-            spelled = as_stored(self.domain)
-            found = [one for one in found if one.domain == self.domain or compared_name(one) == spelled]
+            stored_domain = as_stored(self.domain)
+            found = [
+                certificate
+                for certificate in found
+                if certificate.domain == self.domain or compared_name(certificate) == stored_domain
+            ]
         if self.q:
-            found = [one for one in found if self._found_in(one)]
+            found = [certificate for certificate in found if self._found_in(certificate)]
         if self.labels:
-            found = [one for one in found if has_labels(_labels(one), self.labels)]
+            found = [certificate for certificate in found if has_labels(_labels(certificate), self.labels)]
         if self.after:
             newest = self.after.newest
-            found = [one for one in found if self._changed_at(one) <= newest]
+            found = [certificate for certificate in found if self._changed_at(certificate) <= newest]
         if self.sort:
             found.sort(key=self._sort_key, reverse=self.descending)
         return found
@@ -286,12 +306,12 @@ class Listing:
 
 
 def read_lines(certificates: Iterable[Certificate], access: Access) -> Iterator[Line]:
-    """Yield the records of a list as JSON."""
+    """Yield the metadata of each certificate as encoded JSON."""
     return services().plans.lines(certificates, partial(services().certificates.marks, access=access))
 
 
 def is_set(args: Mapping[str, str], name: str) -> bool:
-    """Read a parameter that is true or false, as `True`, `1` and `yes` are, too. Raises InvalidRequest."""
+    """Parse a boolean query parameter; `True`, `1` and `yes` are also accepted. Raises InvalidRequest."""
     try:
         return truth(args.get(name) or False)
     except ValueError:
@@ -299,19 +319,20 @@ def is_set(args: Mapping[str, str], name: str) -> bool:
 
 
 def whole_number(args: Mapping[str, str], name: str, usual: int = 0, numbers: range = range(_LARGEST + 1)) -> int:
-    """Read a parameter that is one of these numbers. Raises InvalidRequest."""
+    """Parse an integer query parameter that must be in the range `allowed`. Raises InvalidRequest."""
     text = args.get(name) or str(usual)
     if not (text.isascii() and text.isdigit()) or len(text) > 10 or int(text) not in numbers:
-        told = f"'{name}' must be a whole number from {numbers[0]} to {numbers[-1]}, not '{text[:40]}'"
-        raise InvalidRequest(told, name)
+        message = f"'{name}' must be a whole number from {numbers[0]} to {numbers[-1]}, not '{text[:40]}'"
+        raise InvalidRequest(message, name)
     return int(text)
 
 
 def _read_cursor(text: str, sort: str) -> Cursor:
-    """Read where a page ended. Raises InvalidRequest unless it is from a list that was sorted in the same way."""
+    """Parse a paging cursor. Raises InvalidRequest unless it comes from a list with the same type of sort field."""
     with suppress(msgspec.MsgspecError, UnicodeEncodeError):
         cursor = msgspec.json.decode(text, type=Cursor)
-        if type(cursor.value) is type(getattr(Certificate(), sort) if sort else ""):
+        sample_value = getattr(Certificate(), sort) if sort else ""
+        if type(cursor.value) is type(sample_value):
             return cursor
     raise InvalidRequest(
         "'after' must be a paging cursor: use the 'next' URL from the previous response's Link header unchanged, "

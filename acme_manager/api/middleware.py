@@ -1,4 +1,4 @@
-"""Observation of every request: a log line, three metrics, and an audit entry if it changes something."""
+"""Records every request: a log line, three metrics, and an audit entry if the request changes something."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 def recorded_as(action: str) -> Callable[[_F], _F]:
-    """Have the audit log record a route by this action; empty: not at all. ApiRequest.action takes precedence."""
+    """Return a decorator that sets a route's action in the audit log.
+
+    A route with an empty action is not recorded. `ApiRequest.audit_action` takes precedence.
+    """
 
     def decorate(view: _F) -> _F:
         setattr(view, _ACTION, action)
@@ -69,7 +72,7 @@ class Observer:
         self.in_flight = Gauge(
             f"{PREFIX}_http_requests_in_flight", "Number of HTTP requests currently in progress", registry=registry
         )
-        self._counted = functools.cache(self._with_labels)  # to look them up takes a lock each time; there are few
+        self._counted = functools.cache(self._with_labels)  # each lookup takes a lock, and there are few label sets
 
     def _with_labels(self, method: str, path: str, status: int) -> tuple[Counter, Histogram]:
         return self._total.labels(method, path, status), self._duration.labels(method, path)
@@ -84,7 +87,7 @@ class Observer:
         total.inc()
         duration.observe(seconds)
         client = request.scope.get("client")
-        facts = {
+        log_fields = {
             "request_id": request.request_id,
             "method": method,
             "path": self._shown(request, status)[:_LONGEST],
@@ -95,19 +98,22 @@ class Observer:
             "length": 0 if response is None else int(response.headers.get("Content-Length") or 0),
         }
         if request.passed_to:
-            facts["passed_to"] = request.passed_to
+            log_fields["passed_to"] = request.passed_to
         # Anyone can forge these headers, so they are never used as the peer's address.
-        forwarded = request.headers.get("X-Forwarded-For") or request.headers.get("X-Real-Ip")
-        if forwarded:
-            facts["forwarded_for"] = forwarded[:_LONGEST]
-        # Monitoring and clients ask again and again, and mostly nothing has happened.
+        forwarded_for = request.headers.get("X-Forwarded-For") or request.headers.get("X-Real-Ip")
+        if forwarded_for:
+            log_fields["forwarded_for"] = forwarded_for[:_LONGEST]
+        # Monitoring and long polls are frequent and mostly uneventful.
         if request.waited or (status < 300 and request.path in _PROBED):
-            _log.debug("request served", waited=round(request.waited, 6), **facts)
+            _log.debug("request served", waited=round(request.waited, 6), **log_fields)
         else:
-            _log.info("request served", **facts)
+            _log.info("request served", **log_fields)
 
     def _shown(self, request: ApiRequest, status: int) -> str:
-        """Return the path without secrets. It only has one that its route has named, or if there is nothing there."""
+        """Return the path without secrets.
+
+        A path can only contain a credential if its route has declared one, or if the request failed.
+        """
         path = without_private_keys(request.path)
         return path if status < 300 and not request.credentials else without_credentials(path, request, self._tokens)
 
@@ -123,7 +129,7 @@ def request_id(offered: str) -> str:
 
 
 def note_request(services: Services, request: ApiRequest, view: object, response: Response | None) -> None:
-    """Record a request that was served or refused here. Without a response, its caller disconnected. Never raises."""
+    """Audit a request that was served or refused here. Without a response, its caller disconnected. Never raises."""
     try:
         _note(services, request, view, response)
     except Exception:  # noqa: BLE001 the request has been served: its response must not suffer
@@ -135,10 +141,13 @@ def note_request(services: Services, request: ApiRequest, view: object, response
 
 
 def note_plain(services: Services, request: ApiRequest) -> None:
-    """Record who comes without TLS while people are moved to it. Challenges and CRLs are always fetched that way."""
+    """Record a client that uses plain HTTP during a migration to TLS.
+
+    Challenges and CRLs are exempt, because they are always fetched without TLS.
+    """
     if services.plain.beside_tls and request.scheme == "http" and not request.path.startswith(PATHS_WITHOUT_TLS):
-        proxied = request.scheme_outside == "https" or HOP in request.headers
-        if not proxied:
+        is_proxied = request.scheme_outside == "https" or HOP in request.headers
+        if not is_proxied:
             address, _ = where_from(request, services.cluster)
             services.plain.note(address, request.owner, request.headers.get("User-Agent", ""))
 
@@ -147,13 +156,15 @@ def _note(services: Services, request: ApiRequest, view: object, response: Respo
     action = request.action
     if action == "" and request.method in _CHANGING:
         action = getattr(view, _ACTION, "")
-    if not action or request.passed_to or not (request.actor or services.cluster.leads() or action == WRONG_KEY):
-        return  # the node that it was forwarded to records it; without a leader nothing was done
+    if not action or request.passed_to:
+        return  # the node that a request was forwarded to records it
+    if not (request.actor or services.cluster.leads() or action == WRONG_KEY):
+        return  # without a leader, nothing was done
     status = _CLIENT_GONE if response is None else response.status_code
     if request.begun:
         status = HTTPStatus.ACCEPTED.value
     if status == HTTPStatus.OK and request.failure and not request.changed:
-        status = HTTPStatus.BAD_GATEWAY  # the answer says what has gone wrong elsewhere
+        status = HTTPStatus.BAD_GATEWAY  # the response reports a failure of another service
     texts = {
         **sender_of(request, services.cluster),
         "action": "login.refused" if action == "login" and status >= 400 else action,

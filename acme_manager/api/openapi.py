@@ -26,8 +26,9 @@ from acme_manager.domain.host_report import Report
 from acme_manager.domain.request import OperationParams, RenewParams, TokenParams
 from acme_manager.domain.sizes import limits_of
 
-BEARER, API_KEY = "bearer", "apiKey"
-WRITE = (400, 401, 408, 413, 503, 504)  # problems of all that the leader does for somebody
+BEARER = "bearer"
+API_KEY = "apiKey"
+WRITE = (400, 401, 408, 413, 503, 504)  # error statuses of every write that runs on the leader
 
 PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {}
 """The schema name of each class that is published under another name than its own, by class name.
@@ -42,7 +43,7 @@ _SIZED = (CertificateParams, RenewParams, TokenParams, OperationParams)
 _REQUIRED = {CertificateParams: ["domain", "issuer"], TokenParams: ["username", "scope"], Report: ["host"]}
 _OLD_TEAM_FIELDS = ("guards", "agreed", "most_certificates", "orders_a_week")
 _DEPRECATED_FIELDS = {"TeamAnswer": _OLD_TEAM_FIELDS, "TeamParams": _OLD_TEAM_FIELDS}  # by the name of the schema
-_EXAMPLES = {  # without one, Swagger UI fills in every field there is
+_EXAMPLES = {  # without an example, Swagger UI fills in every field
     CertificateParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
     RenewParams: {"domain": "www.example.com", "issuer": "letsencrypt"},
     TokenParams: {
@@ -57,12 +58,12 @@ _EXAMPLES = {  # without one, Swagger UI fills in every field there is
 
 
 class Plain(enum.Enum):
-    """A response without JSON, by its media type."""
+    """The media type of a response that is not JSON."""
 
     NOTHING = ""
     TEXT = "text/plain"
     CSV = "text/csv"
-    LINES = "application/jsonl"  # JSON objects, one a line
+    LINES = "application/jsonl"  # one JSON object per line
     FILE = "application/octet-stream"
 
 
@@ -70,10 +71,10 @@ Nothing, Text, Csv, Lines, File = Plain
 
 
 class describe:  # noqa: N801 it is used as a decorator
-    """Describe a handler for the OpenAPI document: what its signature does not say.
+    """A decorator that gives the OpenAPI document the details that a handler's signature lacks.
 
-    A caller needs one of the schemes in `security`; if it is empty, anyone may call. If a response has several types,
-    `Accept` selects one.
+    A caller needs one of the schemes in `security`; if `security` is empty, the route is public. If a response has
+    several types, `Accept` selects the type.
     """
 
     def __init__(
@@ -88,32 +89,38 @@ class describe:  # noqa: N801 it is used as a decorator
         deprecated: bool = False,
     ) -> None:
         self.deprecated = deprecated
-        self.answers, self.body, self.form, self.query = answers, body, form, query
+        self.answers = answers
+        self.body = body
+        self.form = form
+        self.query = query
         self.security = (security,) if isinstance(security, str) else security
-        self.problems = sorted({*problems, *((429,) if API_KEY in self.security else ())})  # after many wrong keys
+        statuses = set(problems)
+        if API_KEY in self.security:
+            statuses.add(429)  # after too many wrong keys
+        self.problems = sorted(statuses)
 
     def __call__(self, handler: _F) -> _F:
-        """Note it with the handler."""
+        """Attach this description to the handler."""
         setattr(handler, _ATTRIBUTE, self)
         return handler
 
     @property
     def types(self) -> Iterable[Any]:
-        """Every type with a schema."""
+        """The request and response types that need a schema."""
         shapes = [shape for alternatives in self.answers.values() for shape in _alternatives(alternatives)]
-        yield from (one for one in shapes if not isinstance(one, Plain))
-        yield from (one for one in (self.body, self.form, self.query) if one is not None)
+        yield from (shape for shape in shapes if not isinstance(shape, Plain))
+        yield from (shape for shape in (self.body, self.form, self.query) if shape is not None)
 
 
 def document(app: Quart) -> dict[str, Any]:
     """Return the OpenAPI document of every described route."""
-    # A rule with defaults is only another address for a route that has its own rule.
+    # A rule with defaults is only another URL for a route that has its own rule.
     routes = [(rule, app.view_functions[rule.endpoint]) for rule in app.url_map.iter_rules() if not rule.defaults]
     described = [(rule, view, getattr(view, _ATTRIBUTE)) for rule, view in routes if hasattr(view, _ATTRIBUTE)]
-    types = [ProblemDocument, *(one for _, _, operation in described for one in operation.types)]
+    types = [ProblemDocument, *(shape for _, _, operation in described for shape in operation.types)]
     # Schemas of equal types are equal, and there are no unhashable types (`list[…]` is hashable).
-    unique = list(dict.fromkeys(types))
-    schemas, components = _generate_schemas(unique)
+    unique_types = list(dict.fromkeys(types))
+    schemas, components = _generate_schemas(unique_types)
     for shape, required in _REQUIRED.items():
         components.get(_schema_name(shape), {})["required"] = required
     for shape, example in _EXAMPLES.items():
@@ -127,7 +134,7 @@ def document(app: Quart) -> dict[str, Any]:
         if not component.get("required", True):  # 3.0 requires at least one name in it
             del component["required"]
         _spell_null(component.get("properties", {}))
-    builder = _Builder(dict(zip(unique, schemas, strict=True)), components)
+    builder = _Builder(dict(zip(unique_types, schemas, strict=True)), components)
     paths: dict[str, Any] = {}
     for rule, view, operation in described:
         for method in sorted((rule.methods or set()) - {"HEAD", "OPTIONS"}):
@@ -171,33 +178,35 @@ class _Builder(msgspec.Struct, frozen=True):
 
     def operation(self, rule: Rule, view: Callable[..., Any], operation: describe) -> dict[str, Any]:
         summary, _, description = (inspect.getdoc(view) or "").partition("\n")
-        asked = self.components[_schema_name(operation.query)]["properties"] if operation.query else {}
-        place = {"in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
-        built: dict[str, Any] = {
+        query_properties = self.components[_schema_name(operation.query)]["properties"] if operation.query else {}
+        path_parameter = {"in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
+        document: dict[str, Any] = {
             "operationId": rule.endpoint.rpartition(".")[2],
             "tags": [rule.endpoint.partition(".")[0]],
             "summary": summary,
             "description": description.strip(),
             "parameters": [
-                *({"name": name, **place} for name in sorted(rule.arguments)),
-                *(_parameter(name, **schema) for name, schema in asked.items()),
+                *({"name": name, **path_parameter} for name in sorted(rule.arguments)),
+                *(_parameter(name, **schema) for name, schema in query_properties.items()),
             ],
             "responses": {str(status): self._answer(status, shape) for status, shape in operation.answers.items()}
             | {str(status): self._problem(status) for status in operation.problems},
             "security": [{scheme: []} for scheme in operation.security],
         }
         if operation.deprecated:
-            built["deprecated"] = True
-        sent = {"application/json": operation.body, "application/x-www-form-urlencoded": operation.form}
-        content = {kind: {"schema": self.schemas[shape]} for kind, shape in sent.items() if shape is not None}
+            document["deprecated"] = True
+        body_types = {"application/json": operation.body, "application/x-www-form-urlencoded": operation.form}
+        content = {
+            media_type: {"schema": self.schemas[shape]} for media_type, shape in body_types.items() if shape is not None
+        }
         if content:
-            built["requestBody"] = {"required": True, "content": content}
-        return built
+            document["requestBody"] = {"required": True, "content": content}
+        return document
 
     def _answer(self, status: int, shape: Any) -> dict[str, Any]:
-        built: dict[str, Any] = {"description": HTTPStatus(status).phrase, "headers": _headers("X-Request-ID")}
-        content = dict(self._content(one) for one in _alternatives(shape) if one is not Nothing)
-        return built | ({"content": content} if content else {})
+        response: dict[str, Any] = {"description": HTTPStatus(status).phrase, "headers": _headers("X-Request-ID")}
+        content = dict(self._content(alternative) for alternative in _alternatives(shape) if alternative is not Nothing)
+        return response | ({"content": content} if content else {})
 
     def _content(self, shape: Any) -> tuple[str, Any]:
         if isinstance(shape, Plain):
@@ -206,10 +215,10 @@ class _Builder(msgspec.Struct, frozen=True):
 
     def _problem(self, status: int) -> dict[str, Any]:
         titles = [kind.title for kind in ALL_KINDS if kind.status == status]
-        extra = {401: ("WWW-Authenticate",), 429: ("Retry-After",), 503: ("Retry-After",)}.get(status, ())
+        extra_headers = {401: ("WWW-Authenticate",), 429: ("Retry-After",), 503: ("Retry-After",)}.get(status, ())
         return {
             "description": "; ".join(titles) or HTTPStatus(status).phrase,
-            "headers": _headers("X-Request-ID", *extra),
+            "headers": _headers("X-Request-ID", *extra_headers),
             "content": {"application/problem+json": {"schema": self.schemas[ProblemDocument]}},
         }
 
@@ -256,18 +265,18 @@ def _mark_deprecated_fields(components: Mapping[str, Any]) -> None:
 
 def _add_limits(shape: type[attrs.AttrsInstance], properties: dict[str, Any]) -> None:
     """Add what domain/sizes.py allows: the size of a text or of all texts of a list, and the number of elements."""
-    for name, most in limits_of(shape).items():
+    for name, limit in limits_of(shape).items():
         if name not in properties:
             continue
         if properties[name].get("type") == "array":
             properties[name] |= {
-                "maxItems": most.elements,
-                "description": f"At most {most.size} bytes for all elements together",
+                "maxItems": limit.elements,
+                "description": f"At most {limit.size} bytes for all elements together",
             }
         else:
-            properties[name]["maxLength"] = most.size
-            if most.elements:
-                properties[name]["description"] = f"At most {most.elements} elements, separated by commas"
+            properties[name]["maxLength"] = limit.size
+            if limit.elements:
+                properties[name]["description"] = f"At most {limit.elements} elements, separated by commas"
 
 
 def _spell_null(properties: dict[str, Any]) -> None:
@@ -276,10 +285,10 @@ def _spell_null(properties: dict[str, Any]) -> None:
         alternatives = schema.get("anyOf", [])
         if {"type": "null"} in alternatives:
             del schema["anyOf"]
-            others = [one for one in alternatives if one != {"type": "null"}]
-            plain = len(others) == 1 and "type" in others[0]
+            non_null = [alternative for alternative in alternatives if alternative != {"type": "null"}]
+            has_single_type = len(non_null) == 1 and "type" in non_null[0]
             # It counts only beside a type; what is referred to is an object.
-            schema |= {**(others[0] if plain else {"type": "object", "allOf": others}), "nullable": True}
+            schema |= {**(non_null[0] if has_single_type else {"type": "object", "allOf": non_null}), "nullable": True}
 
 
 def _alternatives(shape: Any) -> tuple[Any, ...]:

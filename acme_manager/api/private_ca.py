@@ -217,14 +217,14 @@ async def root_records(issuer: str) -> list[RootAnswer]:
     """Return the roots of an issuer's CA, oldest first."""
     authorities = (await services().private_cas.get(issuer).published()).authorities
     certificates = [authority.certificate for authority in authorities]
-    signing = {root for ca in authorities if ca.is_default for root in roots_of(ca.certificate, certificates)}
+    signing_roots = {root for ca in authorities if ca.is_default for root in roots_of(ca.certificate, certificates)}
     roots = [
         RootAnswer(
             subject=root.name,
             fingerprint=root.fingerprint,
             not_before=rfc3339(root.certificate.not_valid_before_utc),
             not_after=rfc3339(root.certificate.not_valid_after_utc),
-            signs=root.certificate in signing,
+            signs=root.certificate in signing_roots,
             retired=root.retired,
         )
         for root in authorities

@@ -1,4 +1,4 @@
-"""Errors as HTTP: a table from each error to its status, its title and what to do about it."""
+"""Maps each error class to its HTTP status, title and remedy."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _ITS_WORDS = "`issuer_problem` has the CA's own message, with an entry in `subpr
 
 
 class ProblemKind(msgspec.Struct, frozen=True):
-    """A kind of problem. `slug` ends its type URI, `/problems/<slug>`, where you can read all of this.
+    """A kind of API error. `slug` ends its type URI, `/problems/<slug>`, where these texts are published.
 
-    `remedy` is what people are told on pages, too; `program` is only for those who read the answer of the API.
+    `remedy` is also shown on pages of the web UI. `api_advice` is only for API clients.
     """
 
     status: int
@@ -30,18 +30,20 @@ class ProblemKind(msgspec.Struct, frozen=True):
 
     @property
     def explanation(self) -> str:
-        """What to do about it, for those who write programs."""
-        wait = "The `Retry-After` header, if present, says when to try again." if self.status in _PASSING else ""
-        return " ".join(filter(None, (self.remedy, self.program, wait)))
+        """The full advice for developers of API clients."""
+        retry_advice = (
+            "The `Retry-After` header, if present, says when to try again." if self.status in _PASSING else ""
+        )
+        return " ".join(filter(None, (self.remedy, self.program, retry_advice)))
 
 
 _PASSING = frozenset({429, 503})
 
 
 def _known(status: int, slug: str, trouble: str, program: str = "", *, title: str = "") -> ProblemKind:
-    """Return the kind of a problem that is in the runbook."""
-    known = runbook()[trouble]
-    return ProblemKind(status, slug, title or known.title, known.for_everybody, program)
+    """Return a problem kind whose remedy and default title come from a runbook entry."""
+    entry = runbook()[trouble]
+    return ProblemKind(status, slug, title or entry.title, entry.for_everybody, program)
 
 
 KINDS: Mapping[type[Exception], ProblemKind] = {
@@ -270,9 +272,9 @@ ALL_KINDS = (*KINDS.values(), _MALFORMED)
 
 
 def kind_of(error: BaseException) -> ProblemKind:
-    """Return the table's entry for an error: that of its own class, otherwise of the nearest base class.
+    """Return the problem kind of an error's class, or of its nearest base class.
 
-    If the error has a runbook entry of its own, the remedy comes from there.
+    If the error has its own runbook entry, the remedy comes from that entry.
     """
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None and error.problem.code == "malformed":
         return _MALFORMED

@@ -1,7 +1,7 @@
 """Renders all problem documents (RFC 9457).
 
-They also have the fields that clients of the Go program read: `error` always, and on routes about one certificate `err`
-with the names that the request was about.
+The documents also have the fields that clients of the Go program read: always `error`, and on routes for one
+certificate also `err` and the names from the request.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from acme_manager.util.concurrency import leaves
 
 _log = structlog.get_logger(__name__)
 
-# Whatever a request was, its answer is short: a text that tells of the caller's input may contain much of it.
-_LONGEST, _LONGEST_PART = 4000, 500  # characters of `detail`, and of each complaint, name or message of the CA
-_LONGEST_FIELD = 100  # characters of the name of a field
-_WITH_PATH = re.compile(r"/(?!api/|ui/).+/(?:ui|api/v1|swagger)(?:/|$)")  # our addresses begin later
-_MOST = 100  # complaints, or messages of the CA
+# Error texts may quote the caller's input, so their length is limited.
+_LONGEST = 4000
+_LONGEST_PART = 500  # of each validation error, name or message of the CA
+_LONGEST_FIELD = 100
+_WITH_PATH = re.compile(r"/(?!api/|ui/).+/(?:ui|api/v1|swagger)(?:/|$)")  # one of this server's paths, after a prefix
+_MOST = 100  # validation errors, or messages of the CA
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +92,7 @@ def problem_response(error: BaseException, request: ApiRequest) -> Response:
 
 
 def has_proxy_path(path: str) -> bool:
-    """Return whether an address would be one of ours if a proxy had removed the path below which it has this server."""
+    """Return whether a path is one of this server's paths with a prefix that a reverse proxy should have removed."""
     return bool(_WITH_PATH.match(path))
 
 
@@ -99,13 +100,13 @@ def _detail(error: BaseException, kind: ProblemKind, request: ApiRequest) -> str
     if isinstance(error, NotFound):
         if has_proxy_path(request.path):
             return f"{kind.title}: if a reverse proxy serves this server under a path prefix, it must strip the prefix"
-        # Not served as if there were none: after `DELETE …/$issuer/$domain`, somebody's $domain may be empty.
+        # A trailing slash is not ignored: in `DELETE …/$issuer/$domain`, a script's $domain may be empty.
         if request.path.endswith("/"):
             return f"{kind.title}: remove the trailing slash, or add the missing last part of the path"
-    foreseen = isinstance(error, errors.AcmeManagerError)
-    detail = shortened_but_links(str(error), _LONGEST) if foreseen and str(error) else kind.title
-    misspelt = isinstance(error, errors.InvalidRequest) and request.ignored
-    return f"{detail} (unknown fields were ignored: {request.ignored})" if misspelt else detail
+    is_expected = isinstance(error, errors.AcmeManagerError)
+    detail = shortened_but_links(str(error), _LONGEST) if is_expected and str(error) else kind.title
+    has_unknown_fields = isinstance(error, errors.InvalidRequest) and request.ignored
+    return f"{detail} (unknown fields were ignored: {request.ignored})" if has_unknown_fields else detail
 
 
 def _context(request: ApiRequest, detail: str) -> dict[str, str]:
@@ -126,18 +127,18 @@ def _extras(error: BaseException, request: ApiRequest) -> dict[str, Any]:
     if isinstance(error, errors.ApprovalPending):
         return {"pending_approvals": list(error.ids)}
     if isinstance(error, errors.Outdated):
-        return {"changes": [{"field": one.field, "now": one.now} for one in error.changes]}
+        return {"changes": [{"field": change.field, "now": change.now} for change in error.changes]}
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None:
         return {"issuer_problem": _issuer_problem(error.problem)}
     return {}
 
 
 def _complaints(complaints: Iterable[errors.Complaint], *, in_body: bool) -> Iterable[dict[str, str]]:
-    for complaint in islice(complaints, _MOST):
-        field = shortened(complaint.where, _LONGEST_FIELD)
-        where = {"field": field} if field else {}
+    for error in islice(complaints, _MOST):
+        field = shortened(error.where, _LONGEST_FIELD)
+        location = {"field": field} if field else {}
         pointer = {"pointer": f"#/{field}"} if field and in_body else {}
-        yield {**where, **pointer, "detail": shortened(complaint.message, _LONGEST_PART)}
+        yield {**location, **pointer, "detail": shortened(error.message, _LONGEST_PART)}
 
 
 def _issuer_problem(problem: errors.Problem) -> dict[str, Any]:
@@ -146,7 +147,7 @@ def _issuer_problem(problem: errors.Problem) -> dict[str, Any]:
         "detail": shortened_but_links(problem.detail, _LONGEST_PART),
         "status": problem.status,
         "identifier": problem.identifier,
-        "subproblems": [_issuer_problem(one) for one in problem.subproblems[:_MOST]],
+        "subproblems": [_issuer_problem(subproblem) for subproblem in problem.subproblems[:_MOST]],
     }
     return {name: value for name, value in members.items() if value}
 
@@ -158,16 +159,16 @@ def _headers(error: BaseException, request: ApiRequest) -> dict[str, str]:
         return {"ETag": quote_etag(error.version)}
     if isinstance(error, MethodNotAllowed):
         return {"Allow": ", ".join(sorted(_allowed(request.path, error.valid_methods or ())))}
-    wait = _retry_after(error)
-    return {} if wait is None else {"Retry-After": str(max(1, math.ceil(wait)))}
+    retry_after = _retry_after(error)
+    return {} if retry_after is None else {"Retry-After": str(max(1, math.ceil(retry_after)))}
 
 
 def _allowed(path: str, methods: Iterable[str]) -> Iterable[str]:
-    """Return which methods are for an address itself: `/token/self` is no `/token/<id>`, although both fit."""
+    """Return the methods of the most specific route for a path: `/token/self` also matches `/token/<id>`."""
     routes = current_app.url_map.bind("")
-    found = {method: routes.match(path, method, return_rule=True)[0].rule for method in methods}
-    own = min(found.values(), key=lambda rule: rule.count("<"), default="")
-    return [method for method, rule in found.items() if rule == own]
+    rule_by_method = {method: routes.match(path, method, return_rule=True)[0].rule for method in methods}
+    most_specific_rule = min(rule_by_method.values(), key=lambda rule: rule.count("<"), default="")
+    return [method for method, rule in rule_by_method.items() if rule == most_specific_rule]
 
 
 def _retry_after(error: BaseException) -> float | None:

@@ -65,13 +65,15 @@ def in_parts(texts: Iterable[bytes], headers: Mapping[str, str], content_type: s
 
 
 def _parts(texts: Iterable[bytes]) -> Iterator[bytes]:
-    few, size = list[bytes](), 0
+    few = list[bytes]()
+    size = 0
     for text in texts:
         few.append(text)
         size += len(text)
         if size >= _PART:
             yield b"".join(few)
-            few, size = [], 0
+            few = []
+            size = 0
     yield b"".join(few)
 
 

@@ -187,7 +187,8 @@ async def ready() -> Response:
 
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed.
     """
-    report, others = await services().health.report(), await services().health.others(_READY_WITHIN)
+    report = await services().health.report()
+    others = await services().health.others(_READY_WITHIN)
     works = not any(report.values())
     parts = {part: wrong or "ok" for part, wrong in {**report, **others}.items()}
     return answer(ReadyAnswer(ready=works, parts=parts), 200 if works else 503)
@@ -215,7 +216,8 @@ async def metrics() -> Response:
     The `Accept` header selects the format. With `certificates=due`, only certificates whose renewal is due or failing
     get their own time series. Totals by issuer and owner always cover all certificates.
     """
-    headers, chosen = current_request().headers, current_request().args.get("certificates", "all")
+    headers = current_request().headers
+    chosen = current_request().args.get("certificates", "all")
     if chosen not in {"all", "due"}:
         raise InvalidRequest("the query parameter 'certificates' must be 'all' or 'due'", "certificates")
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
@@ -273,7 +275,8 @@ async def plugins() -> Response:
 
 
 def _answer(facts: PluginFacts) -> PluginAnswer:
-    plugin, last = facts.plugin, facts.last_run
+    plugin = facts.plugin
+    last = facts.last_run
     return filled(
         PluginAnswer,
         plugin,
@@ -338,7 +341,8 @@ async def read_forecast() -> Response:
     omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
     can see.
     """
-    known, caller = services(), require_caller()
+    known = services()
+    caller = require_caller()
     all = caller is None
     forecast = await known.forecasts.of(caller.read_access if caller else EVERYTHING)
     found = ForecastAnswer(unseen=forecast.unseen)

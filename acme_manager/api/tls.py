@@ -67,7 +67,9 @@ class Tls(Reconfigurable):
         self, flags: Flags, settings: TlsConfig | None = None, names: Sequence[str] = (), clock: Clock | None = None
     ) -> None:
         """`names` are those of this host, for the certificate that the server makes. Raises ConfigInvalid."""
-        self._flags, self._names, self._clock = flags, names, clock or SystemClock()
+        self._flags = flags
+        self._names = names
+        self._clock = clock or SystemClock()
         self._settings = settings or TlsConfig()
         self._ordered = ""  # a chain from a CA, for the identity's key
         self._changed = Bell()
@@ -78,7 +80,9 @@ class Tls(Reconfigurable):
         own.check()
         if own.settings.is_on and not own.settings.cert_file:
             return self._make_own(own, ServerIdentity(settings.secret))
-        server, certificate, refused = None, b"", ""
+        server = None
+        certificate = b""
+        refused = ""
         state = self._state(own)  # before the files are read: they may change meanwhile
         if own.settings.is_on:
             server = server_context(own)
@@ -87,13 +91,16 @@ class Tls(Reconfigurable):
 
     def _make_own(self, own: Credentials, identity: ServerIdentity) -> _Made:
         """Use a certificate that the server makes itself, and to clients that know its names, that of a CA."""
-        authority, now = identity.authority, self._clock.now()
+        authority = identity.authority
+        now = self._clock.now()
         own = attrs.evolve(
             own,
             chain=identity.key + identity.chain((*own.settings.names, *self._names), now),
             authority=authority.public_bytes(Encoding.PEM).decode(),
         )
-        state, server, certificate = self._state(own), server_context(own), authority.public_bytes(Encoding.DER)
+        state = self._state(own)
+        server = server_context(own)
+        certificate = authority.public_bytes(Encoding.DER)
         if self._is_ordered(own.settings, identity):
             certificate += show_by_name(server, self._ordered, identity.key)
         return _Made(state=state, own=own, identity=identity, server=server, certificate=certificate, refused="")
@@ -115,7 +122,9 @@ class Tls(Reconfigurable):
 
     def _use(self, made: _Made) -> None:
         self._made = made
-        self.server, self.certificate, self.refused = made.server, made.certificate, made.refused
+        self.server = made.server
+        self.certificate = made.certificate
+        self.refused = made.refused
         self.identity = made.identity
         self.admits_plain = made.server is None or made.own.settings.allow_plain_http
         self.toward = lru_cache(_KEPT)(partial(peer_context, made.own))
@@ -152,7 +161,8 @@ class Tls(Reconfigurable):
         `tell` is called at once, and after each change, also of the settings. As long as new files can't be used, the
         previous ones stay in use.
         """
-        told, seen = None, self._made.state
+        told = None
+        seen = self._made.state
         while True:
             if told is not self._made:
                 told = self._made
@@ -216,7 +226,8 @@ class Credentials:
         if self.chain:
             load_pem(context, self.chain)
             return
-        certificate, key = str(self.settings.cert_file), str(self.settings.key_file)
+        certificate = str(self.settings.cert_file)
+        key = str(self.settings.key_file)
         try:
             load_certificate_and_key(context, certificate, key)
         except UnusableTlsFile as error:
@@ -304,7 +315,8 @@ def rehearse(server: ssl.SSLContext, own: Credentials) -> tuple[bytes, str]:
 
 def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, name: str | None = None) -> bytes:
     """Return the certificate that the server shows. Raises SSLCertVerificationError if it refuses the client's."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     caller = client.wrap_bio(back, there, server_hostname=name)
     callee = server.wrap_bio(there, back, server_side=True)
     for side in (caller, callee, caller, callee, caller):
@@ -319,7 +331,8 @@ def show_by_name(server: ssl.SSLContext, chain: str, key: str) -> bytes:
     A client that asks for none has only an address: it gets this one if there are addresses in it. Raises ValueError
     and ssl.SSLError.
     """
-    other, names = new_server_context(), describe(chain).names
+    other = new_server_context()
+    names = describe(chain).names
     load_pem(other, key, chain)
 
     def choose(connection: Any, asked: str | None, _: ssl.SSLContext) -> None:

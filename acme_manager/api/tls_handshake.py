@@ -108,7 +108,8 @@ class _Outspoken:
 
 async def secured(stream: Any, context: ssl.SSLContext, limit: float) -> trio.SSLStream[Any]:
     """Return a connection with TLS; its client has `limit` seconds for each message. Raises HandshakeFailed."""
-    greeting, outspoken = _Greeting(stream, limit), _Outspoken(context)
+    greeting = _Greeting(stream, limit)
+    outspoken = _Outspoken(context)
     found: trio.SSLStream[Any] = trio.SSLStream(greeting, outspoken, server_side=True, https_compatible=True)  # type: ignore[arg-type]
     failure: Exception | None = None
     try:

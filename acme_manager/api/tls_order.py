@@ -76,7 +76,8 @@ class TlsOrder:
         )
 
     def _wanted(self) -> CertificateParams | None:
-        config, identity = self.settings.config.tls, self.tls.identity
+        config = self.settings.config.tls
+        identity = self.tls.identity
         if identity is None or not config.orders:
             return None
         names = sorted(map(parse_identifier, config.names), key=lambda one: one.type is IdentifierType.IP)
@@ -106,8 +107,11 @@ class TlsOrder:
 
 def look_after_tls(base: Base, tls: Tls, own: Sequence[OwnCertificate], plain: PlainHttp, vault: Shown) -> Follower:
     """Order and watch the server's `own` certificates, that of the API first. Return what follows their settings."""
-    context, duties = base.context, base.duties
-    flags, settings, ends = context.flags, context.settings, duties.dependencies.ends
+    context = base.context
+    duties = base.duties
+    flags = context.flags
+    settings = context.settings
+    ends = duties.dependencies.ends
     watch = TlsWatch(tls=tls, flags=flags, settings=settings, cluster=base.ring, plain=plain)
     expiring = ExpiryWatch(
         settings=settings, flags=flags, clock=context.clock, registry=context.registry, ends=ends, vault=vault
@@ -135,7 +139,8 @@ class TlsWatch:
 
     async def look(self) -> Findings:
         """Tell `plain` how this node is reached, and return the part `tls` of `/ready` if only this node has none."""
-        secure, exposed = self.tls.server is not None, is_exposed(self.settings.config.tls, self.flags)
+        secure = self.tls.server is not None
+        exposed = is_exposed(self.settings.config.tls, self.flags)
         if exposed and not self.plain.exposed:
             _log.warning(
                 f"THE API IS NOT ENCRYPTED: {EXPOSED}",

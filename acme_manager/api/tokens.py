@@ -219,7 +219,8 @@ async def renew_token() -> Response:
     token, bearer = await services().tokens.renew(sent)
     if bearer == sent:
         request.action = None
-    request.audited, request.changed = token.id, f"valid until {token.expires}"
+    request.audited = token.id
+    request.changed = f"valid until {token.expires}"
     return answer(_with_bearer(token, bearer))
 
 
@@ -244,7 +245,8 @@ async def allow_renewal(token_id: str) -> Response:
 @describe({200: TokenAnswer}, security=API_KEY, problems=(401, 404, 503))
 async def read_token(token_id: str) -> Response:
     """Show an API token, without its secret."""
-    key, token = require_api_key(), services().tokens.get(token_id)
+    key = require_api_key()
+    token = services().tokens.get(token_id)
     shown = without_hash(token) if key.read_only else _shown(token)
     return _tagged(answer(shown | _alike(token, services().owners.lookalikes())), token)
 

@@ -51,7 +51,10 @@ class ConfigWatcher:
         asked: Bell,
         audit: Audit,
     ) -> None:
-        self._settings, self._read, self._asked, self._audit = settings, read, asked, audit
+        self._settings = settings
+        self._read = read
+        self._asked = asked
+        self._audit = audit
         self._parts = (*parts, Follower(settings.go_by))
 
         def gauge(name: str, help: str) -> Gauge:
@@ -87,7 +90,8 @@ class ConfigWatcher:
 
     async def look(self) -> bool:
         """Check the files once, and apply what has changed. Return whether somebody had asked, and has the answer."""
-        asked, self._rings = self._rings != self._asked.rings, self._asked.rings
+        asked = self._rings != self._asked.rings
+        self._rings = self._asked.rings
         if asked:
             self._said = None
             self._look_anew()
@@ -156,7 +160,8 @@ class ConfigWatcher:
         self._exposed.set(len(config.exposed))
         locked_out = [config.locked_out] if config.locked_out else []
         self._locked_out.set(len(locked_out))
-        told, self._told = self._told, {*config.objections, *config.exposed, *locked_out}
+        told = self._told
+        self._told = {*config.objections, *config.exposed, *locked_out}
         for event, found, row in (
             ("configuration is in use, but has a value that -config-check rejects", config.objections, ""),
             ("nobody can log in as an administrator", locked_out, "locked out"),
@@ -177,7 +182,8 @@ class ConfigWatcher:
         self._error.set(bool(refused))
         self._restart.set(bool(postponed))
         trouble = (*refused, *postponed)
-        news, self._said = trouble != self._said, trouble
+        news = trouble != self._said
+        self._said = trouble
         for one in refused if news else ():
             _log.warning(
                 "configuration not applied, keeping the old one until this error is fixed",
@@ -197,14 +203,17 @@ async def follow_configuration(
     base: Base, parts: Sequence[Reconfigurable], storage: VaultStorage, audit: Audit
 ) -> None:
     """Apply changes to the configuration to these parts, in their order."""
-    context, settings = base.context, base.context.settings
+    context = base.context
+    settings = base.context.settings
     replaced = KnownReplacements(ReplacedKeys(storage, base.prefix), settings)
     await replaced.learn()
     parts = (*parts, replaced)
     watcher = ConfigWatcher(settings, context.sources.read, parts, context.registry, context.hangup, audit)
 
     async def look_at_files() -> None:
-        asked, before = True, settings.config  # whoever waits for an answer gets one if this fails, too
+        # whoever waits for an answer gets one if this fails, too
+        asked = True
+        before = settings.config
         try:
             if asked := await watcher.look():
                 storage.try_login_again()

@@ -62,7 +62,9 @@ async def _exit_when_late() -> None:
 
 
 _PATIENCE = 10.0  # seconds for all checks
-_SOON, _INTERVAL = 0.5, 5.0  # seconds between messages: before the node is ready, and after
+# seconds between messages: before the node is ready, and after
+_SOON = 0.5
+_INTERVAL = 5.0
 
 
 async def keep_systemd_informed(systemd: Systemd, health: Health, settings: Settings) -> None:
@@ -126,7 +128,8 @@ async def spare_records(loaded: trio.Event) -> None:
 
 def look_after_process(base: Base) -> None:
     """Keep the event loop quick, and have ready what takes long to load."""
-    context, always = base.context, base.duties.always
+    context = base.context
+    always = base.duties.always
     delays = Histogram(
         f"{PREFIX}_event_loop_delay_seconds",
         "Delay of the event loop in seconds, sampled ten times a second; high values mean that the node is overloaded",
