@@ -1,4 +1,4 @@
-"""Loads the server's configuration, at startup and on reload: completely or not at all, reporting all errors together."""
+"""Loads the server's configuration at startup and on reload: completely or not at all, with all errors."""
 
 from __future__ import annotations
 

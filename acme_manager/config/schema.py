@@ -125,7 +125,7 @@ def unknown_key(key: object, known: Iterable[str]) -> str:
 
 
 def misspelt(env: Iterable[str], known: Iterable[str]) -> str:
-    """Return an error message if a variable in `env` looks like a misspelling of a valid but missing name, or else ""."""
+    """Return an error message if a variable in `env` looks like a misspelled valid name, otherwise an empty string."""
     given = set(env)
     possible = set(known)
     for name, intended in product(sorted(given - possible), sorted(possible - given)):

@@ -83,12 +83,12 @@ def _of_files(document: Document, common: Common) -> Iterator[Problem]:
     """Yield warnings about folders and plugins, including a checksum of zero, which like any zero means the default."""
     for key in ("rootpath_account", "rootpath_certificate"):
         folder: Path | None = getattr(common, key)
-        if folder is not None and (trouble := unexpanded(folder)):
-            yield ("common", key), trouble
+        if folder is not None and (path_warning := unexpanded(folder)):
+            yield ("common", key), path_warning
     for number, plugin in enumerate(common.plugins):
         if not plugin.checksum and document.content["common"]["plugins"][number].get("checksum") == 0:
-            told = "is 0, so the plugin's file is not verified: set the file's SHA-256 here (sha256sum FILE)"
-            yield ("common", "plugins", number, "checksum"), told
+            message = "is 0, so the plugin's file is not verified: set the file's SHA-256 here (sha256sum FILE)"
+            yield ("common", "plugins", number, "checksum"), message
 
 
 def _of_receivers(receivers: Iterable[Receiver]) -> Iterator[Problem]:

@@ -1,9 +1,9 @@
-"""Storage that comes with the server: an OpenBao that it starts, configures and looks after.
+"""Embedded storage: an OpenBao that the server starts, configures and supervises.
 
-Everything that stores, replicates or encrypts is OpenBao's. The nodes create one storage, whichever of them starts
-first, and none of them goes on with data that the others have left behind. No person needs a root token.
+OpenBao does all storing, replication and encryption. The nodes create exactly one storage cluster, whichever node
+starts first, and no node continues with data that the others have abandoned. Nobody needs a root token.
 
-Public modules: `supervisor` runs a `node`, with what `folder` and `metrics` describe; `administration` and `snapshots`
-are for administrators, `admin_client` calls a running OpenBao, and `program` finds it. Begin with `supervisor.py`, then
-`decisions.py`, which is pure.
+Public modules: `supervisor` runs a `node`, with its `folder` and `metrics`. `administration` and `snapshots` implement
+the administrators' commands, `admin_client` calls a running OpenBao, and `program` finds the binary. Start reading at
+`supervisor.py`, then `decisions.py`, which is pure.
 """

@@ -1,4 +1,4 @@
-"""The supervisor's own requests to OpenBao, as the role `keeper`."""
+"""The client for the supervisor's administrative requests to OpenBao, which use the AppRole `keeper`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from acme_manager.storage.transport import VaultTransport
 
 
 class BaoHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """What an OpenBao tells everybody about itself. `standby` is also true without an active node."""
+    """OpenBao's unauthenticated health report. `standby` is also true if the cluster has no active node."""
 
     initialized: bool
     sealed: bool
@@ -29,7 +29,7 @@ class BaoHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Keeper:
-    """Asks one OpenBao: our own by its socket, or another node's by its URL, with our certificate in `tls`."""
+    """Sends administrative requests to an OpenBao: the local one by its socket, or another node's over mutual TLS."""
 
     def __init__(self, config: VaultConfig, *, tls: ssl.SSLContext | None = None) -> None:
         self._transport = VaultTransport(config, io_timeout=ANSWER, connections=2, tls=tls)
@@ -44,15 +44,15 @@ class Keeper:
         return self._transport.adapter.token or ""
 
     async def health(self) -> BaoHealth:
-        """Return what it says without a login. Raises NoResponse."""
-        told = await self._transport.look("sys/health")
+        """Return OpenBao's health report, which needs no login. Raises NoResponse."""
+        report = await self._transport.look("sys/health")
         try:
-            return msgspec.convert(told, BaoHealth)
-        except msgspec.ValidationError:  # it has only errors to tell, as while a snapshot is restored
-            raise NoResponse(f"does not report its health: {told.get('errors')}") from None
+            return msgspec.convert(report, BaoHealth)
+        except msgspec.ValidationError:  # the response has only errors, for example while a snapshot is restored
+            raise NoResponse(f"does not report its health: {report.get('errors')}") from None
 
     async def answers(self) -> bool:
-        """Return whether it runs at all."""
+        """Return True if OpenBao responds at all."""
         try:
             await self.health()
         except NoResponse:
@@ -61,8 +61,8 @@ class Keeper:
 
     async def log_in(self) -> None:
         """Log in. That is a write, so it succeeds only if the whole cluster works. Raises NoResponse, ErrorResponse."""
-        answer = await self._transport.run(self._login, abandon=True)
-        self._transport.adapter.token = answer["auth"]["client_token"]
+        response = await self._transport.run(self._login, abandon=True)
+        self._transport.adapter.token = response["auth"]["client_token"]
 
     async def call(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Send a request below `/v1/`, and log in for it if necessary. Raises NoResponse, ErrorResponse."""

@@ -42,11 +42,11 @@ async def read_state(keeper: Keeper) -> RaftState:
     """Return the cluster's state, from any of its nodes. Raises NoResponse, ErrorResponse."""
     try:
         return msgspec.convert((await keeper.call("GET", _STATE)).get("data"), RaftState)
-    except msgspec.ValidationError as error:  # a leader that has just been elected knows nothing yet
+    except msgspec.ValidationError as error:  # a newly elected leader has no state yet
         raise NoResponse(f"has not reported the storage cluster's state yet: {error}") from None
 
 
-_CREATION = 90.0  # seconds
+_CREATION = 90.0
 
 
 class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,24 +66,24 @@ async def read_status(node: StorageNode, keeper: Keeper) -> StorageStatus:
         assert node.place is not None
         peers = await node.peers().look()
         place = node.place
-        own = node.folder.completed
-        if own is None:
-            why = why_wait(place.host, place.members, peers, node.folder.without)
-            return StorageStatus(healthy=False, summary=why or "the storage is being created")
-        return StorageStatus(healthy=False, summary=minority(place.host, own.cluster, own.forced, peers))
+        marker = node.folder.completed
+        if marker is None:
+            reason = why_wait(place.host, place.members, peers, node.folder.without)
+            return StorageStatus(healthy=False, summary=reason or "the storage is being created")
+        return StorageStatus(healthy=False, summary=minority(place.host, marker.cluster, marker.forced, peers))
     tolerance = state.failure_tolerance
     spare = f"{tolerance} of these nodes can fail before writes stop" if tolerance else ""
-    trouble = risk(state.servers.values(), tolerance)
+    risk_summary = risk(state.servers.values(), tolerance)
     return StorageStatus(
         healthy=state.healthy,
-        summary=trouble or spare or "No fault tolerance: writes stop if any node fails",
+        summary=risk_summary or spare or "No fault tolerance: writes stop if any node fails",
         failure_tolerance=tolerance,
         servers=sorted(state.servers.values(), key=lambda server: server.address),
     )
 
 
 async def create(node: StorageNode) -> Sequence[str]:
-    """Have the server create the storage, wait for that, and return the members that are missing. Raises Conflict."""
+    """Make the server create the storage, wait until it exists, and return the missing members. Raises Conflict."""
     assert node.place is not None
     if node.folder.completed is not None:
         raise Conflict(
@@ -105,7 +105,7 @@ async def create(node: StorageNode) -> Sequence[str]:
 
 
 async def forget(keeper: Keeper, name: str) -> None:
-    """Remove a node that is gone for good, by its host or ID. Raises NotFound, Conflict."""
+    """Remove a permanently lost node, identified by its host or ID. Raises NotFound, Conflict."""
     try:
         state = await read_state(keeper)
     except (NoResponse, ErrorResponse) as error:
@@ -113,33 +113,33 @@ async def forget(keeper: Keeper, name: str) -> None:
             "removing a node requires a majority of the storage nodes to be up; see `acme-manager-server storage "
             "status`"
         ) from error
-    found = next((one for one in state.servers.values() if name in {one.host, one.id}), None)
-    if found is None:
+    target = next((server for server in state.servers.values() if name in {server.host, server.id}), None)
+    if target is None:
         raise NotFound(
-            f"there is no storage node {name}; the nodes are {listed(one.host for one in state.servers.values())}"
+            f"there is no storage node {name}; the nodes are {listed(server.host for server in state.servers.values())}"
         )
-    if found.healthy:
+    if target.healthy:
         raise Conflict(
             f"{name} is healthy and can't be removed: stop its server first, then wait until `acme-manager-server "
             "storage status` shows it as down"
         )
-    await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": found.id})
+    await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": target.id})
 
 
 async def others_work(node: StorageNode) -> bool:
-    """Return whether this node could get all data from the others: their storage takes writes without it."""
+    """Return True if the other nodes' storage accepts writes without this node, so this node could copy all data."""
     for member in node.place.others if node.place else ():
         with suppress(NoResponse, ErrorResponse):
-            async with node.peers().keeper(member) as keeper:
-                await keeper.log_in()
+            async with node.peers().keeper(member) as admin_client:
+                await admin_client.log_in()
                 return True
     return False
 
 
 async def force_alone(node: StorageNode) -> None:
-    """Let this node go on with its data and without the others, which are lost for good.
+    """Make this node the only member of the storage cluster, after the other nodes are permanently lost.
 
-    Raises EmbeddedStorageUnusable if one of them still has storage.
+    Raises EmbeddedStorageUnusable if another node still has storage.
     """
     if node.place is None:
         return
@@ -149,12 +149,12 @@ async def force_alone(node: StorageNode) -> None:
             f"-ring.force-new-cluster is only for a permanent loss of quorum, but the storage of {listed(alive)} is "
             "still running: start this node without the flag, or stop the other nodes first"
         )
-    completed = node.folder.completed
-    if completed is None:
+    marker = node.folder.completed
+    if marker is None:
         return
     _log.warning(
         "forcing a new storage cluster from this node's data alone; changes that only the other nodes have are lost",
         others=listed(node.place.others),
         remedy=f"on each of the other nodes, move the contents of {node.folder.path} aside before you start it",
     )
-    node.folder.complete(replace(completed, forced=completed.forced + 1, alone=True))
+    node.folder.complete(replace(marker, forced=marker.forced + 1, alone=True))

@@ -1,11 +1,12 @@
-"""The TLS certificates with which the nodes' OpenBaos know each other.
+"""The TLS certificates with which the nodes' OpenBao processes authenticate each other.
 
-The CA is the same on every node: its key is derived from the secret. So whoever has a certificate of this CA has the
-secret. All of them are valid at any time: a clock that is wrong keeps no node out, and nothing has to be renewed. The
-key of a node's certificate is only in memory, and ends with its OpenBao.
+The CA is the same on every node, because its key is derived from the storage secret. A certificate of this CA
+therefore proves knowledge of the secret. All certificates are valid at any time, so a wrong clock locks no node out and
+nothing needs renewal. The key of a node's certificate exists only in memory, for the lifetime of its OpenBao.
 
-While the secret is changed, some nodes know only the old one, some both, and soon some only the new one. Those that
-know both trust both CAs. They show a certificate of the new one, with one for that CA by the old one: so all accept it.
+During a rotation of the secret, some nodes know only the old secret, some both, and later some only the new secret.
+Nodes that know both trust both CAs. They present a certificate of the new CA, cross-signed by the old CA, which all
+nodes accept.
 """
 
 from __future__ import annotations
@@ -35,23 +36,23 @@ END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node tells the others in its certificate, since they need it before there is storage to share."""
+    """The data that a node publishes in its certificate, because the other nodes need it before storage exists."""
 
-    members: Sequence[str] = ()  # whom it lists as members of the cluster
-    forced: int = 0  # how often its data has outlived a majority that was lost for good
+    members: Sequence[str] = ()  # the cluster members in this node's configuration
+    forced: int = 0  # how often a new cluster was forced from this node's data, after a permanent loss of quorum
 
 
 class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A node's certificate with its key, and the CAs that it trusts, in PEM."""
 
     authority: bytes
-    certificate: bytes  # after its key
+    certificate: bytes  # the private key, followed by the certificate
 
 
 def issue(authority: bytes, host: str, facts: NodeFacts | None = None, *, previous: bytes = b"") -> NodeCertificate:
-    """Issue a certificate for a node. `authority` is the CA's private key, `previous` that of the CA before it."""
+    """Issue a certificate for a node. `previous_ca_key` is the old CA's private key during a secret rotation."""
     signer = Ed25519PrivateKey.from_private_bytes(authority)
-    own = Ed25519PrivateKey.generate()
+    node_key = Ed25519PrivateKey.generate()
     issuer = _name_of(signer)
     trusted = _certify(signer, signer)
     chain = b""
@@ -61,11 +62,11 @@ def issue(authority: bytes, host: str, facts: NodeFacts | None = None, *, previo
         chain = _certify(signer, replaced)
     subject = common_name(host[:64])
     names = [x509.DNSName(SERVER_NAME), _name(host), _told(facts or NodeFacts())]
-    builder = x509.CertificateBuilder(issuer, subject, own.public_key(), x509.random_serial_number(), BEGIN, END)
+    builder = x509.CertificateBuilder(issuer, subject, node_key.public_key(), x509.random_serial_number(), BEGIN, END)
     leaf = for_tls(builder, names, signer.public_key()).sign(signer, None)
     return NodeCertificate(
         authority=trusted,
-        certificate=own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        certificate=node_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         + leaf.public_bytes(Encoding.PEM)
         + chain,
     )
@@ -79,11 +80,11 @@ def _name(host: str) -> x509.GeneralName:
 
 
 def read_facts(certificate: Mapping[str, Any]) -> tuple[NodeFacts, str]:
-    """Return what a node tells, and the name of its CA, from a certificate as `ssl` shows it."""
-    told = next((value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"), "")
-    given = {name: values[0] for name, values in parse_qs(urlsplit(told).query).items()}
-    facts = NodeFacts(members=tuple(given.get("members", "").split()), forced=int(given.get("forced", 0)))
-    return facts, "".join(value for ((_, value),) in certificate.get("issuer", ()))
+    """Return a node's claims and the name of its CA, from a certificate as `ssl` decodes it."""
+    uri = next((value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"), "")
+    given = {name: values[0] for name, values in parse_qs(urlsplit(uri).query).items()}
+    claims = NodeFacts(members=tuple(given.get("members", "").split()), forced=int(given.get("forced", 0)))
+    return claims, "".join(value for ((_, value),) in certificate.get("issuer", ()))
 
 
 def _told(facts: NodeFacts) -> x509.UniformResourceIdentifier:
@@ -115,11 +116,12 @@ def _certify(authority: Ed25519PrivateKey, signer: Ed25519PrivateKey) -> bytes:
     return certificate.public_bytes(Encoding.PEM)
 
 
-# OpenBao makes the certificate with which the nodes' Raft connects each day, valid from that moment on. If the clock of
-# the active node is ahead then, no node can reach another once it is right again: a cluster that restarts has no
-# storage until the time has come. So the active node replaces it by one that follows from the secret, and OpenBao goes
-# on with that: it renews certificates a day after the date that they have here. It is the same in every cluster with
-# this secret, octet for octet: so nodes find each other again after a snapshot of another one was restored.
+# Every day, OpenBao generates the certificate for Raft connections, valid from that moment. If the active node's clock
+# is ahead then, no node can reach another after the clock is corrected, and a restarted cluster has no storage until
+# that time arrives. The active node therefore replaces the certificate by one that is derived from the secret. OpenBao
+# keeps it, because it renews certificates a day after their creation date, which is far in the future here. The
+# certificate is identical in every cluster with this secret, so nodes also connect after a snapshot of another cluster
+# is restored.
 _KEYRING = "sys/raw/core/raft/tls"
 _MARGIN = timedelta(seconds=20)
 _LIFE = timedelta(days=10_000)
@@ -127,32 +129,32 @@ _MADE = datetime(2200, 1, 1, tzinfo=UTC)
 
 
 async def replace_raft_certificate(keeper: Keeper, key: bytes, *, alone: bool = False) -> None:
-    """Let all nodes know the certificate of this private key. Raises as `Keeper.call`.
+    """Distribute the Raft certificate of this private key to all nodes. Raises NoResponse, ErrorResponse.
 
-    OpenBao uses it as soon as all of them do: that is when they have the state with the number in `applied_index`. With
-    `alone`, there are no others yet, and it is used from OpenBao's next start on.
+    OpenBao uses the certificate as soon as all nodes have reached its `applied_index`. With `alone`, there are no other
+    nodes yet, and OpenBao uses the certificate from its next start.
     """
     keyring = json.loads((await keeper.call("GET", _KEYRING))["data"]["value"])
     private = ec.derive_private_key(int.from_bytes(key, "big"), ec.SECP521R1())
     name = f"raft-{x509.SubjectKeyIdentifier.from_public_key(private.public_key()).digest.hex()}"
-    ours = next((one for one in keyring["keys"] if one["id"] == name), None)
-    if ours is None and len(keyring["keys"]) == 1:  # otherwise OpenBao is about to use another one
-        ours = _entry(private, name)
-        keyring["keys"].append(ours)
+    entry = next((key_entry for key_entry in keyring["keys"] if key_entry["id"] == name), None)
+    if entry is None and len(keyring["keys"]) == 1:  # otherwise OpenBao is about to switch to another key
+        entry = _entry(private, name)
+        keyring["keys"].append(entry)
         keyring["term"] += 1
         if alone:
-            keyring |= {"keys": [ours], "active_key_id": name}
+            keyring |= {"keys": [entry], "active_key_id": name}
         await _write(keeper, keyring)
-    if ours is not None and not ours["applied_index"]:
+    if entry is not None and not entry["applied_index"]:
         reached = (await keeper.call("GET", "sys/leader"))["raft_applied_index"]
-        ours["applied_index"] = keyring["applied_index"] = reached
+        entry["applied_index"] = keyring["applied_index"] = reached
         await _write(keeper, keyring)
 
 
 async def became_active_at_another_time(keeper: Keeper) -> bool:
-    """Return whether the clock of the active node was another one when it became active. Raises as `Keeper.call`.
+    """Return True if the active node's clock has jumped since the node became active. Raises NoResponse, ErrorResponse.
 
-    From that moment on, and for 30 years, the certificate is valid at which the others send it their requests.
+    The certificate with which the node receives forwarded requests is valid from that moment, for 30 years.
     """
     since = datetime.fromisoformat((await keeper.call("GET", "sys/leader"))["active_time"])
     return (

@@ -1,4 +1,4 @@
-"""What the nodes of embedded storage decide: who creates it, who votes, and who is no longer a member. Pure."""
+"""The decisions of embedded storage: which node creates it, which nodes vote, and which are no longer members. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ CLUSTER = "storage cluster"  # the part of `/ready` that is about the other node
 
 
 class Holds(enum.Enum):
-    """What a member has, as far as this node can tell."""
+    """Whether another member has storage data, as far as this node can determine."""
 
     NOTHING = "is empty"
     DATA = "has storage"
@@ -22,9 +22,10 @@ class Holds(enum.Enum):
 
 
 class Peer(msgspec.Struct, frozen=True, kw_only=True):
-    """What another member's OpenBao and its certificate say. `forced` counts the times that a cluster was forced.
+    """The state of another member, from its OpenBao's health report and its certificate.
 
-    `port` is where its storage could not be reached, and `ahead` the seconds by which its clock is ahead of ours.
+    `forced` counts how often a new cluster was forced. `port` is the port at which the member's storage could not be
+    reached, and `ahead` the seconds by which the member's clock is ahead of the local clock.
     """
 
     holds: Holds = Holds.UNKNOWN
@@ -33,21 +34,24 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     forced: int = 0
     port: int = 0
     ahead: float = 0.0
-    authority: str = ""  # the CA of its certificate, which tells the secret that it uses
+    authority: str = ""  # identifies the storage secret that the member uses
 
 
 UNREACHABLE = Peer()
 _FORCED = "once with -ring.force-new-cluster (for a service, in FLAGS of /etc/default/acme-manager)"
-_SKEW = 30.0  # seconds; OpenBao's own certificates begin so long before they are made
+_SKEW = 30.0  # OpenBao backdates its own certificates by this much
 
 
 def why_wait(own: str, members: Collection[str], peers: Mapping[str, Peer], without: Collection[str] = ()) -> str:
-    """Return why a node without data, which has not been able to join yet, waits; empty: it creates the storage.
+    """Return why a node without data, which could not join yet, has to wait; empty if the node creates the storage.
 
-    The first member of the sorted list creates the storage, once all others say that they have none and list the same
-    members: that can't be true twice. `without` are members that an administrator has given up for now.
+    The first member of the sorted list creates the storage once all others report that they have none and list the same
+    members, which can't be true for two nodes. `skipped_members` are members that an administrator chose not to wait
+    for.
     """
-    expected = frozenset(members) - {one for one in without if one in peers and peers[one].holds is Holds.UNKNOWN}
+    expected = frozenset(members) - {
+        member for member in without if member in peers and peers[member].holds is Holds.UNKNOWN
+    }
     others = {member: peers[member] for member in sorted(expected) if member != own}
     if reason := _obstacle(own, members, others):
         return reason
@@ -61,17 +65,17 @@ def why_wait(own: str, members: Collection[str], peers: Mapping[str, Peer], with
 
 
 def _obstacle(own: str, members: Collection[str], others: Mapping[str, Peer]) -> str:
-    """Return why nobody may create anything, whoever is missing."""
-    if hindered := _hindrance(own, others):
-        return hindered
-    strangers = [member for member, peer in others.items() if peer.holds is Holds.OTHER_SECRET]
-    owners = [member for member, peer in others.items() if peer.holds is Holds.DATA]
-    if owners:
-        why = _clocks(own, others) or "joining requires a majority of the storage nodes to be up"
-        return f"waiting until the storage of {listed(owners)} lets this node join; {why}"
-    if strangers:
+    """Return why no node may create the storage, regardless of missing members; otherwise an empty string."""
+    if connection_problem := _hindrance(own, others):
+        return connection_problem
+    other_secret_members = [member for member, peer in others.items() if peer.holds is Holds.OTHER_SECRET]
+    members_with_data = [member for member, peer in others.items() if peer.holds is Holds.DATA]
+    if members_with_data:
+        reason = _clocks(own, others) or "joining requires a majority of the storage nodes to be up"
+        return f"waiting until the storage of {listed(members_with_data)} lets this node join; {reason}"
+    if other_secret_members:
         return (
-            f"{own} has a different storage secret than {listed(strangers)}: copy their secret to {own}, and restart "
+            f"{own} has a different storage secret than {listed(other_secret_members)}: copy their secret to {own}, and restart "
             f"{own}"
         )
     for member, peer in others.items():
@@ -85,7 +89,7 @@ def _obstacle(own: str, members: Collection[str], others: Mapping[str, Peer]) ->
 
 
 def _hindrance(own: str, peers: Mapping[str, Peer]) -> str:
-    """Return what keeps a member that runs from being asked, or from joining, and what to do; empty if nothing does."""
+    """Return why a running member can't be queried or joined, and the remedy; otherwise an empty string."""
     if hidden := {member: peer.port for member, peer in peers.items() if peer.holds is Holds.HIDDEN}:
         port = min(hidden.values())
         run = "runs" if len(hidden) == 1 else "run"
@@ -93,16 +97,16 @@ def _hindrance(own: str, peers: Mapping[str, Peer]) -> str:
             f"{listed(hidden)} {run}, but the storage there does not answer {own} at port {port}: open TCP ports "
             f"{port} and {port + 1} between all nodes, and check /ready there"
         )
-    if strange := [member for member, peer in peers.items() if peer.holds is Holds.OTHER_TIME]:
+    if invalid_date_members := [member for member, peer in peers.items() if peer.holds is Holds.OTHER_TIME]:
         return (
-            f"a storage TLS certificate is not valid by the clock of {own} or {listed(strange)}: correct the clock "
+            f"a storage TLS certificate is not valid by the clock of {own} or {listed(invalid_date_members)}: correct the clock "
             "that is wrong, and restart the server on that node"
         )
     return ""
 
 
 def _clocks(own: str, peers: Mapping[str, Peer]) -> str:
-    """Return which clock is so wrong that OpenBao refuses the certificates that it makes; empty if none is."""
+    """Return a message if a clock is so wrong that OpenBao rejects its own certificates; otherwise an empty string."""
     for member, peer in peers.items():
         if abs(peer.ahead) > _SKEW:
             return f"the clock of {member} is {_duration(peer.ahead)} that of {own}: synchronize the clocks with NTP"
@@ -113,7 +117,12 @@ def _duration(ahead: float) -> str:
     minutes = max(1, round(abs(ahead) / 60))
     hours = round(minutes / 60)
     days = round(minutes / 1440)
-    length = f"{days} days" if days > 1 else f"{hours} hours" if hours > 1 else f"{minutes} min"
+    if days > 1:
+        length = f"{days} days"
+    elif hours > 1:
+        length = f"{hours} hours"
+    else:
+        length = f"{minutes} min"
     return f"{length} {'ahead of' if ahead > 0 else 'behind'}"
 
 
@@ -129,97 +138,100 @@ class RaftServer(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def host(self) -> str:
-        """Its host, as members are listed."""
+        """The host part of the address, as it appears in the list of members."""
         return self.address.rpartition(":")[0].strip("[]")
 
     @property
     def votes(self) -> bool:
-        """Whether it counts for a majority."""
+        """True if the server counts towards the quorum."""
         return self.status != "non-voter"
 
 
 def adjust_votes(servers: Iterable[RaftServer]) -> Sequence[tuple[str, str]]:
-    """Keep the number of voters odd: with two, the loss of either stops writes, so one is safer.
+    """Return the changes that keep the number of voters odd, each as `promote` or `demote` with a server ID.
 
-    Returns whom to `promote` or `demote`: each change with the server's ID.
-
-    Nobody loses its vote while a server that could make the number odd is still catching up.
+    With two voters, the loss of either stops writes, so one voter is safer. No server loses its vote while a server
+    that could make the number odd is still catching up.
     """
-    known = sorted(servers, key=lambda server: server.id)
-    voters = [one for one in known if one.votes]
-    others = [one for one in known if not one.votes]
-    ready = [one.id for one in others if one.healthy]
-    wanted = 1 if len(voters) % 2 == 0 else 2
-    if len(ready) >= wanted:
-        return [("promote", id) for id in ready[:wanted]]
-    if len(voters) % 2 == 0 and not others:
-        followers = sorted((one for one in voters if one.status != "leader"), key=lambda one: one.healthy)
-        return [("demote", one.id) for one in followers[:1]]
+    sorted_servers = sorted(servers, key=lambda server: server.id)
+    voters = [server for server in sorted_servers if server.votes]
+    non_voters = [server for server in sorted_servers if not server.votes]
+    ready = [server.id for server in non_voters if server.healthy]
+    promotions_needed = 1 if len(voters) % 2 == 0 else 2
+    if len(ready) >= promotions_needed:
+        return [("promote", id) for id in ready[:promotions_needed]]
+    if len(voters) % 2 == 0 and not non_voters:
+        followers = sorted(
+            (server for server in voters if server.status != "leader"), key=lambda server: server.healthy
+        )
+        return [("demote", server.id) for server in followers[:1]]
     return []
 
 
 def has_successor(servers: Iterable[RaftServer], roomy: Collection[str]) -> bool:
-    """Return whether another server could lead that has room on its disk. `roomy`: the other hosts that have."""
-    return any(one.votes and one.healthy and one.host in roomy for one in servers)
+    """Return True if another healthy voter has enough free disk space to become the leader."""
+    return any(server.votes and server.healthy and server.host in roomy for server in servers)
 
 
 class RaftStanding(enum.Enum):
-    """What a running node is to the cluster."""
+    """The status of a running node in the storage cluster."""
 
     MEMBER = enum.auto()
-    REMOVED = enum.auto()  # its data is of no use: it has to join anew
+    REMOVED = enum.auto()  # its data is useless, and it has to join again
     MOVED = enum.auto()  # the others have its old address, so it gets no data
     MOVED_ALONE = enum.auto()  # there are no others
 
 
 def standing(own: str, address: str, servers: Collection[RaftServer]) -> RaftStanding:
-    """Judge by the leader's list of servers, of the cluster that this node has the data of."""
-    found = next((server for server in servers if server.id == own), None)
-    if found is None:
+    """Determine this node's status from the server list of the leader of the cluster whose data this node has."""
+    own_entry = next((server for server in servers if server.id == own), None)
+    if own_entry is None:
         return RaftStanding.REMOVED
-    if found.address == address:
+    if own_entry.address == address:
         return RaftStanding.MEMBER
     return RaftStanding.MOVED if len(servers) > 1 else RaftStanding.MOVED_ALONE
 
 
 def outdated(cluster: str, forced: int, peers: Mapping[str, Peer]) -> str:
-    """Return the member that went on without this node after a majority was lost for good; empty if none did."""
-    return next((one for one, peer in peers.items() if peer.cluster == cluster and peer.forced > forced), "")
+    """Return a member that continued without this node after a permanent loss of quorum, or an empty string."""
+    return next((member for member, peer in peers.items() if peer.cluster == cluster and peer.forced > forced), "")
 
 
 def strangers(own: str, cluster: str, forced: int, peers: Mapping[str, Peer]) -> str:
-    """Return what to say about members with storage of their own; empty if there are none."""
-    known = {member: peer for member, peer in peers.items() if peer.holds is Holds.DATA and peer.cluster}
-    found = [member for member, peer in known.items() if (peer.cluster, peer.forced) != (cluster, forced)]
-    if not found:
+    """Return a message about members that belong to another storage cluster, or an empty string."""
+    members_with_data = {member: peer for member, peer in peers.items() if peer.holds is Holds.DATA and peer.cluster}
+    foreign_members = [
+        member for member, peer in members_with_data.items() if (peer.cluster, peer.forced) != (cluster, forced)
+    ]
+    if not foreign_members:
         return ""
     return (
-        f"{own} belongs to a different storage cluster than {listed(found)}. Decide which data to keep. On the nodes "
+        f"{own} belongs to a different storage cluster than {listed(foreign_members)}. Decide which data to keep. On the nodes "
         "with the other data, stop the server, run `acme-manager-server storage reset`, and start the server again"
     )
 
 
 def minority(own: str, cluster: str, forced: int, peers: Mapping[str, Peer], since: str = "") -> str:
-    """Return what to say while there is no leader: since when, why, and what to do."""
+    """Return the message for a storage cluster without a leader: since when, why, and what to do."""
     if different := strangers(own, cluster, forced, peers):
         return different
     when = f" since {since}" if since else ""
-    if hindered := _hindrance(own, peers):
-        return f"storage can't be written{when}: {hindered}"
+    if connection_problem := _hindrance(own, peers):
+        return f"storage can't be written{when}: {connection_problem}"
     if missing := [member for member, peer in peers.items() if peer.holds is not Holds.DATA]:
         return (
             f"storage can't be written{when} without {listed(missing)} of {listed([own, *peers])}. Start the nodes "
             f"that are down. If a majority is permanently lost: stop this server and start it {_FORCED}"
         )
-    why = _clocks(own, peers) or (
+    reason = _clocks(own, peers) or (
         "Check /ready on each node for a full disk. If most nodes have new IP addresses: stop all nodes, start one "
         f"of them {_FORCED}, then start the others"
     )
-    return f"the storage cluster has no leader{when}, although all nodes respond. {why}"
+    return f"the storage cluster has no leader{when}, although all nodes respond. {reason}"
 
 
 def risk(servers: Collection[RaftServer], tolerance: int) -> str:
-    """Return what to say about members that are away while the others go on; empty if there is nothing to say."""
+    """Return a message about voters that are down while the cluster still works, or an empty string."""
     dead = {server.host for server in servers if server.votes and not server.healthy}
     if not dead:
         return ""
@@ -228,7 +240,7 @@ def risk(servers: Collection[RaftServer], tolerance: int) -> str:
 
 
 def is_about(said: str, hosts: Collection[str]) -> bool:
-    """Return whether `risk` has said something about exactly these hosts."""
+    """Return True if `describe_down_voters` produced the message for exactly these hosts."""
     return said.startswith(f"{_away(set(hosts))}: ")
 
 
@@ -237,6 +249,6 @@ def _away(hosts: Collection[str]) -> str:
 
 
 def listed(names: Iterable[str]) -> str:
-    """Return names in a sentence."""
-    *most, last = sorted(names) or ["nobody"]
-    return f"{', '.join(most)} and {last}" if most else last
+    """Join the sorted names with commas and a final "and"."""
+    *leading, last = sorted(names) or ["nobody"]
+    return f"{', '.join(leading)} and {last}" if leading else last

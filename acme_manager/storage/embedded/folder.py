@@ -1,4 +1,4 @@
-"""The folder of embedded storage, and that of its regular snapshots: what is where, and who may use it."""
+"""The folders of embedded storage and of its scheduled snapshots: their layout, permissions and lock."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from acme_manager.util.files import Inside, replace_text, replacement, user_name
 
 DATA = "data"
 _LOCK = "lock"
-_NOT_OURS = ("data.old", "lost+found")  # how their names begin
-_WITH_KEYS = ("seal.key", "previous-seal.key", "tls.key", "tls.pem", "ca.pem", "openbao.json")  # of earlier releases
-_RESERVE = 48 << 20  # bytes; both of OpenBao's files grow by 16 MB at a time
+_NOT_OURS = ("data.old", "lost+found")
+_WITH_KEYS = ("seal.key", "previous-seal.key", "tls.key", "tls.pem", "ca.pem", "openbao.json")
+_RESERVE = 48 << 20  # both of OpenBao's files grow by 16 MB at a time
 _FULL = 1 << 20
 _ENOUGH = 3 * _RESERVE
 _FEW = 10**9
-_LOCK_WAIT = 8.0  # seconds; longer than OpenBao takes to end after its server was killed (parent_watchdog.py)
+_LOCK_WAIT = 8.0  # longer than OpenBao takes to exit after its server was killed (parent_watchdog.py)
 _SHORTAGES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 
 
 def shortage(error: BaseException) -> str:
-    """Return what this machine is short of, if that has led to an error: space, open files or memory. It may pass."""
+    """Return the lack of disk space, file descriptors or memory that caused an error, or an empty string."""
     numbers = (cause.errno for cause in causes(error) if isinstance(cause, OSError) and cause.errno in _SHORTAGES)
     return next((os.strerror(number) for number in numbers if number), "")
 
@@ -47,10 +47,10 @@ def said(error: BaseException) -> str:
 
 
 class DataMarker(msgspec.Struct, frozen=True, kw_only=True):
-    """What the marker in `data/` says: which node the data belongs to, and the version of OpenBao that wrote it.
+    """The content of the marker file in `data/`: the node that owns the data, and the OpenBao version that wrote it.
 
-    `forced` counts how often this data has outlived a majority that was lost for good. `alone` makes this node the only
-    member at its next start.
+    `forced` counts how often a new cluster was forced from this data. `alone` makes this node the only member at its
+    next start.
     """
 
     node_id: str
@@ -61,27 +61,29 @@ class DataMarker(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StorageFolder(msgspec.Struct, frozen=True):
-    """A folder that this process has claimed. OpenBao inherits `lock`: the folder is free once nothing writes to it.
+    """A storage folder that this process has locked. OpenBao inherits `lock`, so the lock outlives every writer.
 
-    `data/` without its marker is worthless: it was being created, or copied from other nodes, and nobody relies on it.
+    `data/` without its marker is incomplete: it was being created or copied from other nodes, and nothing relies on it.
     """
 
     path: Path
-    lock: int = -1  # none: for commands beside the server that has claimed it
+    lock: int = -1  # -1 for commands that run beside the server, which holds the lock
 
     data = Inside(DATA)  # OpenBao's database
     socket = Inside(SOCKET)  # at which OpenBao answers this host's requests
-    temporary = Inside("tmp")  # through which OpenBao passes all data of a snapshot
+    temporary = Inside("tmp")  # OpenBao passes all data of a snapshot through this folder
     log = Inside("log")  # OpenBao's
-    open_copies = Inside(f"{DATA}/open-copies")  # there if copies may exist that have the keys of this data beside it
+    open_copies = Inside(
+        f"{DATA}/open-copies"
+    )  # exists if copies of the data may have been made while its keys were beside it
 
     def room(self) -> tuple[int, bool]:
-        """Return the free bytes on its disk, and whether they are few: a full one stops OpenBao."""
+        """Return the free bytes on the disk, and whether space is low. A full disk stops OpenBao."""
         disk = shutil.disk_usage(self.path)
         return disk.free, disk.free < min(_FEW, disk.total / 10)
 
     def feel_disk(self) -> None:
-        """Write to its disk, which takes as long as it hangs."""
+        """Write and sync a byte. The call blocks for as long as the disk hangs."""
         with (self.path / "pulse").open("wb", buffering=0) as file:
             file.write(b".")
             os.fsync(file.fileno())
@@ -100,7 +102,7 @@ class StorageFolder(msgspec.Struct, frozen=True):
 
     @property
     def is_new(self) -> bool:
-        """Whether it has never had complete data."""
+        """True if the folder has never had complete data."""
         return not (self.data / "complete").exists()
 
     def complete(self, facts: DataMarker) -> None:
@@ -122,21 +124,21 @@ class StorageFolder(msgspec.Struct, frozen=True):
 
     def remove_keys(self) -> None:
         """Remove the keys that earlier releases have left beside the data, and note that copies of it may have them."""
-        found = [self.path / name for name in _WITH_KEYS if (self.path / name).exists()]
-        if found and self.data.exists():
-            with suppress(OSError):  # the disk is full, and no reason to keep them
+        key_files = [self.path / name for name in _WITH_KEYS if (self.path / name).exists()]
+        if key_files and self.data.exists():
+            with suppress(OSError):  # a full disk is no reason to keep the keys
                 self.open_copies.touch(mode=0o600)
-        for file in (*found, *self.path.glob(".*.new")):  # the latter are of a node that was killed
+        for file in (*key_files, *self.path.glob(".*.new")):  # the latter are of a node that was killed
             file.unlink(missing_ok=True)
 
     @property
     def without(self) -> Sequence[str]:
-        """The members without which an administrator wants new storage to be created."""
+        """The members that an administrator has chosen not to wait for before new storage is created."""
         file = self.path / "without"
         return file.read_text().split() if file.exists() else ()
 
     def create_without(self, members: Sequence[str]) -> None:
-        """Set those members."""
+        """Record the members that are not waited for before new storage is created."""
         replace_text(self.path / "without", " ".join(members))
 
     def write_only_member(self, node_id: str, address: str) -> None:
@@ -145,13 +147,13 @@ class StorageFolder(msgspec.Struct, frozen=True):
         replace_text(self.data / "raft" / "peers.json", msgspec.json.encode([member]).decode())
 
     def set_aside(self, known: DataMarker) -> Path:
-        """Keep the data for people, as this node has to join anew. It replaces only an older state of the same data."""
+        """Move the data aside before this node joins again. Only an older copy of the same data is overwritten."""
         old = self.path / f"data.old-{known.cluster[:8]}-{known.forced}"
         shutil.rmtree(old, ignore_errors=True)
         return self.data.rename(old)
 
     def start_anew(self) -> None:
-        """Remove the data, which must not be running."""
+        """Remove the data. OpenBao must not be running."""
         (self.data / "complete").unlink(missing_ok=True)  # first: what is half removed must not be used
         shutil.rmtree(self.data, ignore_errors=True)
         self.data.mkdir(mode=0o700)
@@ -171,9 +173,9 @@ def _make(path: Path) -> None:
     """Create the folder if it does not exist, and see that it can be used. Raises EmbeddedStorageFailed."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        present = {one.name for one in path.iterdir()} - {"lost+found"}
-        ours = _LOCK in present or (path / "data" / "complete").exists()
-        if present and not ours:  # `data/` could be anything, and would be removed
+        present = {entry.name for entry in path.iterdir()} - {"lost+found"}
+        is_storage_folder = _LOCK in present or (path / "data" / "complete").exists()
+        if present and not is_storage_folder:  # `data/` could be anything, and would be removed
             raise EmbeddedStorageUnusable(f"{path} contains other files; specify a new or empty directory for storage")
         path.chmod(0o700)  # OpenBao lets everybody use its socket
         _take_back(path)
@@ -191,7 +193,7 @@ def _make(path: Path) -> None:
 
 
 def _take_back(path: Path) -> None:
-    """Remove what a command of root has left for the moment. Raises EmbeddedStorageUnusable for what has to be kept."""
+    """Remove temporary files that a command run as root has left. Raises EmbeddedStorageUnusable for other files."""
     for file in (*path.iterdir(), *(path / DATA).rglob("*")):
         if file.name.startswith(_NOT_OURS) or os.access(file, os.R_OK | os.W_OK):
             continue
@@ -205,9 +207,9 @@ def _take_back(path: Path) -> None:
 
 def _of_others(file: Path, path: Path) -> EmbeddedStorageUnusable:
     owner = user_name(file.lstat().st_uid)
-    us = user_name(os.geteuid())
+    server_user = user_name(os.geteuid())
     return EmbeddedStorageUnusable(
-        f"{file} belongs to {owner}, but the server runs as {us}. Run as root: chown -R {us} {path}"
+        f"{file} belongs to {owner}, but the server runs as {server_user}. Run as root: chown -R {server_user} {path}"
     )
 
 
@@ -224,11 +226,11 @@ async def claimed(path: Path) -> AsyncIterator[int]:
             f"{path} can't be used: {error.strerror}. Check the directory's permissions and free disk space"
         ) from error
     try:
-        used = EmbeddedStorageFailed(
+        in_use_error = EmbeddedStorageFailed(
             f"{path} is in use by another server process on this host, or by its OpenBao process; "
             "stop that process first"
         )
-        with ending_after(_LOCK_WAIT, used):
+        with ending_after(_LOCK_WAIT, in_use_error):
             while not _locked(lock, path):  # noqa: ASYNC110 we can only poll
                 await trio.sleep(0.05)
         yield lock
@@ -256,7 +258,7 @@ def _locked(lock: int, path: Path) -> bool:
     return True
 
 
-_ABANDONED = 3600.0  # seconds since something was written
+_ABANDONED = 3600.0
 
 
 def snapshot_name(at: datetime) -> str:
@@ -265,37 +267,37 @@ def snapshot_name(at: datetime) -> str:
 
 
 class SnapshotPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """Where regular snapshots go, how many seconds lie between them, and how many are kept."""
+    """The folder of scheduled snapshots, the seconds between them, and the number that is kept."""
 
     folder: Path
     interval: float
     keep: int
 
     def latest(self, now: float) -> float:
-        """Return when the latest one was made, in seconds since 1970; 0 if there is none.
+        """Return the Unix time of the latest snapshot, or 0 if there is none.
 
-        One from the future, made by a clock that was ahead, is old.
+        A snapshot from the future, saved while the clock was ahead, counts as old.
         """
         made = (file.stat().st_mtime for file in self._files())
         return max((at for at in made if not is_ahead(at, now)), default=0.0)
 
     def file(self, at: datetime) -> Path:
-        """Return the path of a new one."""
+        """Return the path for a snapshot that is saved at this time."""
         return self.folder / snapshot_name(at)
 
     def tidy(self, now: float) -> None:
-        """Remove the oldest if there are too many."""
+        """Remove the oldest snapshots if there are too many."""
         for file in self._by_age(now)[: -self.keep]:
             file.unlink(missing_ok=True)
 
     def make_room(self, now: float) -> None:
-        """Remove the oldest for a new one that does not fit on the disk. At least half of them stay."""
+        """Remove the oldest snapshot, because a new snapshot does not fit on the disk. At least half of them stay."""
         files = self._by_age(now)
-        for file in files[: len(files) > (self.keep + 1) // 2]:
-            file.unlink(missing_ok=True)
+        if len(files) > (self.keep + 1) // 2:
+            files[0].unlink(missing_ok=True)
 
     def prepare(self, now: float) -> None:
-        """Make the folder, and remove what nodes have left that were killed while they wrote: that may fill disks."""
+        """Create the folder, and remove partial snapshots of killed nodes, which could fill the disk."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for file in self.folder.glob(".storage-*.snapshot.*.new"):
             if abs(now - file.stat().st_mtime) > _ABANDONED:

@@ -38,24 +38,24 @@ from acme_manager.util.clock import SystemClock
 _log = structlog.get_logger(__name__)
 
 
-_LOOK = 2.0  # seconds
+_LOOK = 2.0
 _LOOK_AT_STRANGERS = 30.0
 _LOOK_AT_KEYS = 10.0
-_STAYS = 600.0  # seconds for which a node with a full disk leads on if it has become the leader again
-_PASSING = 10.0  # seconds that a trouble may last until it is told: an election, or a restart
+_STAYS = 600.0  # a node with a full disk that is elected again stays the leader this long
+_PASSING = 10.0  # a shorter problem, such as an election or a restart, is not reported
 
 
 async def look_after(
     node: StorageNode, bao: RunningBao, completed: DataMarker, metrics: EmbeddedMetrics
 ) -> RaftStanding:
-    """Look after the cluster's members. Return when this node can't go on with its data as it is."""
+    """Maintain the cluster's membership. Return when this node can't continue with its current data."""
     if node.place is None:
         await trio.sleep_forever()
     return await _Care(node, node.place, bao, completed, metrics).run()
 
 
 class _Care:
-    """`completed` says which data this node has."""
+    """The maintenance loop of the storage cluster on one node. `marker` identifies the data that this node has."""
 
     def __init__(
         self, node: StorageNode, place: Place, bao: RunningBao, completed: DataMarker, metrics: EmbeddedMetrics
@@ -66,7 +66,7 @@ class _Care:
         self.completed = completed
         self.metrics = metrics
         self._hosts: Collection[str] = place.members  # of all members: there may be more than this node lists
-        self._leaderless = ""  # since when; empty while there is a leader
+        self._leaderless = ""  # empty while there is a leader
         self._trouble = ""
         self._trouble_since = 0.0
         self._strangers = ""
@@ -75,7 +75,7 @@ class _Care:
         self._look_at_keys_at = self._make_way_at = 0.0
 
     async def run(self) -> RaftStanding:
-        """Return what this node has become to the cluster, if no longer a member at its address."""
+        """Run until this node is no longer a member at its address, and return its new status."""
         while True:
             await trio.sleep(_LOOK)
             try:
@@ -83,7 +83,7 @@ class _Care:
             except (NoResponse, ErrorResponse):  # there is no leader, or one of which our OpenBao does not know
                 state = None
             try:
-                found = await (self._go_by(state) if state else self._ask_around())
+                membership = await (self._go_by(state) if state else self._ask_around())
             except (NoResponse, ErrorResponse) as error:
                 _log.warning(
                     "storage cluster maintenance failed; retrying. If this persists, run 'acme-manager-server "
@@ -95,14 +95,14 @@ class _Care:
             except OSError as error:  # too many files are open, or the disk is full: OpenBao goes on
                 self._say(f"storage cluster maintenance fails on this node: {said(error)}")
                 continue
-            if found is not RaftStanding.MEMBER:
-                return found
+            if membership is not RaftStanding.MEMBER:
+                return membership
 
     async def _go_by(self, state: RaftState) -> RaftStanding:
         servers = state.servers.values()
-        found = await self._find_standing(self.bao.keeper, state)
-        if found is not RaftStanding.MEMBER:
-            return found
+        membership = await self._find_standing(self.bao.keeper, state)
+        if membership is not RaftStanding.MEMBER:
+            return membership
         self._hosts = {*self._place.members, *(server.host for server in servers)}
         self._leaderless = ""
         self._tolerate(state.failure_tolerance)
@@ -124,17 +124,17 @@ class _Care:
                     )
                     await self._hand_over("clock")
                 if self._old_secret:
-                    await self._retire_secret(self._old_secret, [one.host for one in servers])
+                    await self._retire_secret(self._old_secret, [server.host for server in servers])
             await self._make_way(servers)
-        return found
+        return membership
 
     async def _make_way(self, servers: Collection[RaftServer]) -> None:
-        """Let another node lead before the disk of this one is full.
+        """Hand leadership to another node before this node's disk is full.
 
-        That may be one without room, which makes way as well. So that they take no turns, each does so only rarely.
+        The new leader may be low on space too, and hand over as well. A cooldown keeps the nodes from alternating.
         """
-        free, few = self.node.folder.room()
-        if few and has_successor(servers, self.node.roomy) and trio.current_time() > self._make_way_at:
+        free, is_low = self.node.folder.room()
+        if is_low and has_successor(servers, self.node.roomy) and trio.current_time() > self._make_way_at:
             self._make_way_at = trio.current_time() + _STAYS
             _log.warning(
                 "the storage disk is nearly full; handing storage leadership to another node. Free up disk space",
@@ -154,11 +154,11 @@ class _Care:
         _log.info("storage cluster membership changed", change=what, node=server)
 
     async def _retire_secret(self, old: StorageKeys, hosts: Collection[str]) -> None:
-        """End the change of the secret once every node has the new one."""
+        """Finish the rotation of the storage secret once every node has the new secret."""
         others = set(hosts) - {self._place.host}
-        wanted = authority_name(self.node.keys.authority)
-        known = await self.node.peers().look(others) if others else {}
-        if lacking := [host for host, peer in known.items() if peer.authority != wanted]:
+        new_ca_name = authority_name(self.node.keys.authority)
+        peers = await self.node.peers().look(others) if others else {}
+        if lacking := [host for host, peer in peers.items() if peer.authority != new_ca_name]:
             _log.info(
                 "storage secret rotation is waiting for nodes that still use the old secret. Configure those nodes "
                 "with the same secrets as this node, and restart them one at a time",
@@ -174,50 +174,53 @@ class _Care:
         )
 
     async def _find_standing(self, keeper: Keeper, state: RaftState) -> RaftStanding:
-        """Return what this node is to the cluster whose leader `keeper` reaches; with another address, it leaves."""
-        own = self.completed.node_id
-        found = standing(own, self.node.raft_address, state.servers.values())
-        if found is RaftStanding.MOVED:
+        """Return this node's status in the cluster that `admin_client` reaches. A node whose address changed leaves."""
+        node_id = self.completed.node_id
+        membership = standing(node_id, self.node.raft_address, state.servers.values())
+        if membership is RaftStanding.MOVED:
             _log.warning(
                 "the address of this node has changed; rejoining the storage cluster with the new address. No action "
                 "is needed",
-                before=state.servers[own].address,
+                before=state.servers[node_id].address,
             )
-            await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": own})
+            await keeper.call("POST", "sys/storage/raft/remove-peer", {"server_id": node_id})
             return RaftStanding.REMOVED
-        return found
+        return membership
 
     async def _find_strangers(self, servers: Collection[RaftServer]) -> str:
-        """Return what to say about members that have storage, but not this one."""
+        """Return a message about members that belong to another storage cluster, or an empty string."""
         place = self._place
-        known = {server.address for server in servers}
-        if all(join_host_port(member, place.port + 1) in known for member in place.others):
+        raft_addresses = {server.address for server in servers}
+        if all(join_host_port(member, place.port + 1) in raft_addresses for member in place.others):
             self._strangers = ""
         elif trio.current_time() > self._ask_strangers_at:
             self._ask_strangers_at = trio.current_time() + _LOOK_AT_STRANGERS
-            own = self.completed
-            self._strangers = strangers(place.host, own.cluster, own.forced, await self.node.peers().look())
+            marker = self.completed
+            self._strangers = strangers(place.host, marker.cluster, marker.forced, await self.node.peers().look())
         return self._strangers
 
     async def _ask_around(self) -> RaftStanding:
-        """Ask the other members, as there is no leader here: they may have removed this node."""
-        if not await self.bao.keeper.answers():  # which is said elsewhere, and no fault of theirs
+        """Query the other members while no leader is known here, because they may have removed this node."""
+        if not await self.bao.keeper.answers():  # the supervisor reports that, and the other nodes are not at fault
             return RaftStanding.MEMBER
         peers = await self.node.peers().look(set(self._hosts) - {self._place.host})
         for member, peer in peers.items():
             if peer.holds is Holds.DATA and peer.cluster == self.completed.cluster:
                 with suppress(NoResponse, ErrorResponse):
-                    async with self.node.peers().keeper(member) as keeper:
-                        if await self._find_standing(keeper, await read_state(keeper)) is RaftStanding.REMOVED:
+                    async with self.node.peers().keeper(member) as admin_client:
+                        if (
+                            await self._find_standing(admin_client, await read_state(admin_client))
+                            is RaftStanding.REMOVED
+                        ):
                             return RaftStanding.REMOVED
         self._tolerate(0)
         self._leaderless = self._leaderless or f"{SystemClock().now():%H:%M} UTC"
-        own = self.completed
-        self._say(minority(self._place.host, own.cluster, own.forced, peers, self._leaderless))
+        marker = self.completed
+        self._say(minority(self._place.host, marker.cluster, marker.forced, peers, self._leaderless))
         return RaftStanding.MEMBER
 
     def _say(self, trouble: str) -> None:
-        """Log what is wrong when it changes, and keep it for `/ready`, unless it passes."""
+        """Log a problem when it changes, and show it in `/ready`, once it has outlasted the grace period."""
         if trouble != self._trouble:
             self._trouble, self._trouble_since = trouble, trio.current_time()
         if trouble and trio.current_time() < self._trouble_since + _PASSING:

@@ -25,13 +25,13 @@ class EmbeddedMetrics:
         self.tolerance = gauge(
             f"{_PREFIX}_failure_tolerance", "Number of storage nodes that can fail before writes stop", ["path"]
         )
-        told = "Times that this node handed storage leadership to another node, by reason: clock or disk"
-        self.handovers = counter(f"{_PREFIX}_handovers", told, ["path", "reason"])
+        help_text = "Times that this node handed storage leadership to another node, by reason: clock or disk"
+        self.handovers = counter(f"{_PREFIX}_handovers", help_text, ["path", "reason"])
         name = "last_snapshot_timestamp_seconds"
-        told = "Unix time of the latest scheduled snapshot of embedded storage"
-        self.snapshot = gauge(f"{_PREFIX}_{name}", told, ["path"])
+        help_text = "Unix time of the latest scheduled snapshot of embedded storage"
+        self.snapshot = gauge(f"{_PREFIX}_{name}", help_text, ["path"])
 
     def begin(self, path: str) -> None:
-        """Have the counters start at 0."""
+        """Create the series of the counters with the value 0."""
         from_zero(self.restarts, [path])
         from_zero(self.handovers, [path], ("clock", "disk"))

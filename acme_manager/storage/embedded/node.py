@@ -1,6 +1,6 @@
-"""One node of embedded storage: its folder, its keys and its place, how its OpenBao is started, and the other members.
+"""A node of embedded storage: its folder, keys and address, the configuration of its OpenBao, and its peers.
 
-These are asked over mutual TLS: who has the cluster's secret is let in, whatever its address.
+Peers are queried over mutual TLS. Every node that has the cluster's secret is accepted, whatever its address.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ ENGINE = "secret"
 APPROLE = "approle"
 MANAGER = "manager"
 KEEPER = "keeper"
-_LONGEST = "1h"  # of a request: somebody may restore a large snapshot over a slow connection
+_LONGEST = "1h"  # a large snapshot may be restored over a slow connection
 MAX_ENTRY_BYTES = 16 * 1024 * 1024  # a CRL is one entry of Raft, with 39 bytes for each revoked certificate
 POLICY_REVISION = 6  # raise it with every change to a policy: `extend_policies` brings it to storage that exists
 
@@ -64,13 +64,13 @@ class AppRole:
 
 @attrs.frozen(kw_only=True)
 class StorageKeys:
-    """The keys of one OpenBao, which follow from the cluster's secret.
+    """The keys of an OpenBao, all derived from the cluster's secret.
 
-    `manager` is for the server's storage client, `keeper` for the supervisor.
+    `server_role` is for the server's storage client, and `admin_role` for the supervisor.
     """
 
     seal: bytes = attrs.field(repr=False)
-    seal_id: str  # by which OpenBao knows the key again
+    seal_id: str  # the ID by which OpenBao recognizes the key
     manager: AppRole
     keeper: AppRole
     authority: bytes = attrs.field(default=b"", repr=False)  # private key of the CA of the nodes' certificates
@@ -92,7 +92,7 @@ class StorageKeys:
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
-    """Where this node's OpenBao is for the others. `port` is for requests, `port` + 1 for Raft."""
+    """The address of this node's OpenBao, and the cluster's members. `port` is for requests, `port` + 1 for Raft."""
 
     host: str
     port: int
@@ -110,7 +110,7 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Additions(msgspec.Struct, frozen=True, kw_only=True):
-    """What development mode adds."""
+    """The listeners, initialization requests and policy rules that development mode adds to OpenBao."""
 
     listeners: Sequence[Mapping[str, Any]] = ()
     requests: Sequence[Mapping[str, Any]] = ()
@@ -128,12 +128,12 @@ def configure(
     private: bool = False,
     additions: Additions | None = None,
 ) -> dict[str, Any]:
-    """Return the whole configuration, and add the files that it names to `files`. Its paths begin in the folder.
+    """Return OpenBao's configuration, and add the files that it names to `files`. Paths are relative to the folder.
 
-    Without a place and a certificate, OpenBao has no part in a cluster, and opens no port for it.
+    Without an address and a certificate, OpenBao is not part of a cluster, and opens no port.
 
-    `create` adds what sets up new storage. With `private`, requests of other nodes are not answered, so that nobody
-    joins meanwhile.
+    `create` adds the initialization of new storage. With `private`, requests of other nodes are not answered, so that
+    no node joins meanwhile.
     """
     additions = additions or Additions()
     # Not the whole path, which may be longer than a socket's address can be.
@@ -163,7 +163,7 @@ def _clustered(
     place: Place, files: MemoryFiles, certificate: NodeCertificate, node_id: str, private: bool
 ) -> dict[str, Any]:
     authority = files.add(certificate.authority)
-    own = files.add(certificate.certificate)
+    certificate_file = files.add(certificate.certificate)
     raft = {
         "path": DATA,
         "node_id": node_id,
@@ -179,8 +179,8 @@ def _clustered(
                 "leader_api_addr": place.api(member),
                 "leader_tls_servername": SERVER_NAME,
                 "leader_ca_cert_file": authority,
-                "leader_client_cert_file": own,
-                "leader_client_key_file": own,
+                "leader_client_cert_file": certificate_file,
+                "leader_client_key_file": certificate_file,
             }
             for member in place.others
         ]
@@ -189,8 +189,8 @@ def _clustered(
         "address": "127.0.0.1:0" if private else join_host_port(place.host, place.port),
         "cluster_address": raft_address,
         "tls_min_version": "tls13",
-        "tls_cert_file": own,
-        "tls_key_file": own,
+        "tls_cert_file": certificate_file,
+        "tls_key_file": certificate_file,
         "tls_client_ca_file": authority,
         "tls_require_and_verify_client_cert": True,
         "http_read_timeout": _LONGEST,
@@ -205,11 +205,17 @@ def _clustered(
 
 
 def policies(additions: Additions | None = None) -> Mapping[str, str]:
-    """Return the policy of each role. The server's begins with the one that we recommend for a Vault of one's own."""
+    """Return the policy of each role.
+
+    The server's policy extends the policy that is recommended for an external Vault.
+    """
     here = resources.files("acme_manager.storage.embedded")
-    keeper = here.joinpath("keeper-policy.hcl").read_text() + (additions.keeper_policy if additions else "")
-    manager = here.joinpath("vault-policy.hcl").read_text() + _HOUSE_CA
-    return {role: f"# revision {POLICY_REVISION}\n{text}" for role, text in ((MANAGER, manager), (KEEPER, keeper))}
+    admin_policy = here.joinpath("keeper-policy.hcl").read_text() + (additions.keeper_policy if additions else "")
+    server_policy = here.joinpath("vault-policy.hcl").read_text() + _HOUSE_CA
+    return {
+        role: f"# revision {POLICY_REVISION}\n{text}"
+        for role, text in ((MANAGER, server_policy), (KEEPER, admin_policy))
+    }
 
 
 def _requests(keys: StorageKeys, place: Place | None, additions: Additions) -> list[Mapping[str, Any]]:
@@ -251,7 +257,7 @@ _REVISION = re.compile(r"# revision (\d+)\n")
 
 
 async def extend_policies(keeper: Keeper, additions: Additions) -> None:
-    """Bring this release's policies to older storage; nodes of an older release leave them. Raises as `Keeper.call`."""
+    """Update the policies of older storage. Nodes of an older release leave them. Raises NoResponse, ErrorResponse."""
     for role, policy in policies(additions).items():
         stored = str((await keeper.call("GET", f"sys/policies/acl/{role}"))["data"]["policy"])
         revision = _REVISION.match(stored)
@@ -276,8 +282,8 @@ async def retire(old: StorageKeys, keeper: Keeper, previous: Keeper) -> None:
         await keeper.call("POST", path, {"secret_id": role.secret_id})
 
 
-CAREFUL = 6.0  # seconds for answers on which the data depends; only a host that is switched off costs them
-# seconds; each try costs a line in OpenBao's log
+CAREFUL = 6.0  # for responses on which the data depends; only a host that is switched off takes this long
+# Each attempt adds a line to OpenBao's log.
 _POLL = 0.05
 _LONGEST_POLL = 0.5
 
@@ -293,7 +299,7 @@ class RunningBao:
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class StorageNode:
-    """What does not change while this process runs. Without a `place`, the storage is this process's own."""
+    """The settings and shared state of this node's embedded storage. Without an `address`, there is no cluster."""
 
     folder: StorageFolder
     keys: StorageKeys
@@ -301,13 +307,15 @@ class StorageNode:
     additions: Additions = attrs.field(factory=Additions)
     snapshots: SnapshotPlan | None = None
     forgotten: set[str] = attrs.field(factory=set)  # hosts that the ring has forgotten, until the storage has as well
-    saved: list[Path] = attrs.field(factory=list)  # regular snapshots that the audit log lacks
-    roomy: set[str] = attrs.field(factory=set)  # hosts of other nodes that have room on their disks
-    findings: dict[str, str | None] = attrs.field(factory=dict)  # what is wrong, by part; None: nothing
+    saved: list[Path] = attrs.field(factory=list)  # scheduled snapshots that are not in the audit log yet
+    roomy: set[str] = attrs.field(factory=set)  # other nodes only
+    findings: dict[str, str | None] = attrs.field(
+        factory=dict
+    )  # by component of `/ready`; None if the component is healthy
 
     @classmethod
     def of(cls, config: EmbeddedConfig, folder: StorageFolder) -> StorageNode:
-        """Return the node that the configuration describes, still without a place. Raises ConfigInvalid."""
+        """Return the node that the configuration describes, still without an address. Raises ConfigInvalid."""
         if config.secret is None:
             raise ConfigInvalid("config", [Complaint("storage.embedded.secret_file", NO_SECRET)])
         keys = StorageKeys.of(config.secret, config.previous_secret)
@@ -324,10 +332,10 @@ class StorageNode:
 
     def complete(self, node_id: str, health: BaoHealth, forced: int) -> DataMarker:
         """Mark the data as complete."""
-        facts = DataMarker(node_id=node_id, version=health.version, cluster=health.cluster_id, forced=forced)
-        if facts != self.folder.completed:
-            self.folder.complete(facts)
-        return facts
+        marker = DataMarker(node_id=node_id, version=health.version, cluster=health.cluster_id, forced=forced)
+        if marker != self.folder.completed:
+            self.folder.complete(marker)
+        return marker
 
     @property
     def raft_address(self) -> str:
@@ -335,16 +343,16 @@ class StorageNode:
         return join_host_port(self.place.host, self.place.port + 1) if self.place else ""
 
     def peers(self) -> Peers:
-        """Return the other members, which know this node by its certificate. Needs a place."""
+        """Return a client for the other members, which authenticates with this node's certificate. Needs an address."""
         assert self.place is not None
         return Peers(self.place, self.keys.keeper, self._certificate(self.place))
 
     def _certificate(self, place: Place) -> NodeCertificate:
         """Issue a new certificate for this node."""
-        completed = self.folder.completed
+        marker = self.folder.completed
         previous = self.keys.previous
-        facts = NodeFacts(members=place.members, forced=completed.forced if completed else 0)
-        return issue(self.keys.authority, place.host, facts, previous=previous.authority if previous else b"")
+        claims = NodeFacts(members=place.members, forced=marker.forced if marker else 0)
+        return issue(self.keys.authority, place.host, claims, previous=previous.authority if previous else b"")
 
     @asynccontextmanager
     async def running(self, node_id: str, *, create: bool = False, private: bool = False) -> AsyncIterator[RunningBao]:
@@ -364,21 +372,21 @@ class StorageNode:
                 private=private,
                 additions=self.additions,
             )
-            async with started(self.folder, configuration, files) as program, self.keeper(self.keys) as keeper:
+            async with started(self.folder, configuration, files) as program, self.keeper(self.keys) as admin_client:
 
-                async def raise_when_ended() -> None:
+                async def raise_when_exited() -> None:
                     how = await program.ended()
                     raise EmbeddedStorageFailed(f"OpenBao exited ({how}). {log.last_words()}")
 
-                async with background(raise_when_ended):
-                    yield RunningBao(program=program, log=log, keeper=keeper)
+                async with background(raise_when_exited):
+                    yield RunningBao(program=program, log=log, keeper=admin_client)
 
     def keeper(self, keys: StorageKeys) -> Keeper:
-        """Return a keeper at this node's OpenBao."""
+        """Return an administrative client for this node's OpenBao."""
         return Keeper(VaultConfig.embedded(self.folder.socket, keys.keeper.role_id, keys.keeper.secret_id))
 
     async def introduce(self) -> None:
-        """Let the credentials of a new secret log in, if there is one. Raises as the keeper."""
+        """During a secret rotation, register the new secret's AppRole credentials. Raises NoResponse, ErrorResponse."""
         if self.keys.previous:
             async with self.keeper(self.keys.previous) as previous:
                 await extend_policies(previous, self.additions)
@@ -388,11 +396,11 @@ class StorageNode:
 
 
 async def wait_until_usable(node: StorageNode, bao: RunningBao) -> BaoHealth:
-    """Wait until a login works, which takes an active node, and return what OpenBao says of itself.
+    """Wait until a login succeeds, which requires an active node, and return OpenBao's health report.
 
-    Raises EmbeddedStorageUnusable if the secret is another one: then waiting can't help.
+    Raises EmbeddedStorageUnusable if the storage secret is wrong, because waiting can't help then.
     """
-    pauses = iter(Pauses(_POLL, _LONGEST_POLL, growth=1.2))
+    delays = iter(Pauses(_POLL, _LONGEST_POLL, growth=1.2))
     while True:
         try:
             health = await bao.keeper.health()
@@ -412,15 +420,15 @@ async def wait_until_usable(node: StorageNode, bao: RunningBao) -> BaoHealth:
         if unknown:
             with suppress(NoResponse, ErrorResponse):
                 await node.introduce()
-        await trio.sleep(next(pauses))
+        await trio.sleep(next(delays))
 
 
-_PEER_PATIENCE = 2.0  # seconds
+_PEER_PATIENCE = 2.0
 _PROBE = 0.5
 
 
 class Peers:
-    """Asks them with this certificate."""
+    """Queries the OpenBao of the other members, and authenticates with this node's certificate."""
 
     def __init__(self, place: Place, role: AppRole, certificate: NodeCertificate) -> None:
         self._place = place
@@ -431,41 +439,41 @@ class Peers:
             self.tls.load_cert_chain(files.add(certificate.certificate))
 
     async def look(self, members: Iterable[str] = (), *, patience: float = _PEER_PATIENCE) -> Mapping[str, Peer]:
-        """Return what each of the others, or of these members, says of itself within so many seconds."""
-        found = dict.fromkeys(members or self._place.others, UNREACHABLE)
+        """Return the state of the given members, by default of all other members, within `timeout` seconds."""
+        peers = dict.fromkeys(members or self._place.others, UNREACHABLE)
 
-        async def ask(member: str) -> None:
-            found[member] = await self._ask(client, member)
+        async def query_member(member: str) -> None:
+            peers[member] = await self._ask(client, member)
 
         async with httpx.AsyncClient(verify=self.tls, trust_env=False, timeout=patience) as client:
             with trio.move_on_after(patience + 4 * _PROBE):
-                await together(ask, found)
-        return found
+                await together(query_member, peers)
+        return peers
 
     def keeper(self, member: str) -> Keeper:
-        """Return the keeper at another member."""
+        """Return an administrative client for the OpenBao of another member."""
         here = VaultConfig.embedded(None, self._role.role_id, self._role.secret_id)
         return Keeper(attrs.evolve(here, url=self._place.api(member)), tls=self.tls)
 
     async def _ask(self, client: httpx.AsyncClient, member: str) -> Peer:
         try:
-            answer = await client.get(f"{self._place.api(member)}/v1/sys/health")
-            health = msgspec.json.decode(answer.content, type=BaoHealth)
-            connection = answer.extensions["network_stream"].get_extra_info("ssl_object")
-            facts, authority = read_facts(connection.getpeercert())
+            response = await client.get(f"{self._place.api(member)}/v1/sys/health")
+            health = msgspec.json.decode(response.content, type=BaoHealth)
+            connection = response.extensions["network_stream"].get_extra_info("ssl_object")
+            claims, authority = read_facts(connection.getpeercert())
         except (httpx.HTTPError, msgspec.DecodeError) as error:
             return Peer(holds=_refusal(error) or await self._without_answer(member, error), port=self._place.port)
         return Peer(
             holds=Holds.DATA if health.initialized else Holds.NOTHING,
             cluster=health.cluster_id,
-            members=frozenset(facts.members),
-            forced=facts.forced,
+            members=frozenset(claims.members),
+            forced=claims.forced,
             ahead=health.server_time_utc - SystemClock().now().timestamp(),
             authority=authority,
         )
 
     async def _without_answer(self, member: str, error: Exception) -> Holds:
-        """Tell a member whose storage can't be reached from one that is not there: it has other open ports."""
+        """Distinguish a member whose storage is unreachable from a member that is down, by probing its other ports."""
         if not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
             return await self._refused_by(member) or Holds.HIDDEN
         for port in filter(None, (self._place.ring_port, self._place.port, self._place.port + 1)):
@@ -475,7 +483,7 @@ class Peers:
         return Holds.UNKNOWN
 
     async def _refused_by(self, member: str) -> Holds | None:
-        """Return why a member hangs up on us. In TLS 1.3 it says so after the handshake; a request could cross that."""
+        """Return why a member closes the connection. TLS 1.3 sends the alert after the handshake, racing a request."""
         try:
             with trio.move_on_after(_PROBE):
                 stream = await trio.open_ssl_over_tcp_stream(member, self._place.port, ssl_context=self.tls)
@@ -487,7 +495,7 @@ class Peers:
 
 
 def _refusal(error: Exception) -> Holds | None:
-    """Return why one of two members does not accept the other's certificate; None if it is something else."""
+    """Return why one of two members rejects the other's certificate, or None for another kind of error."""
     for cause in causes(error):
         if isinstance(cause, ssl.SSLCertVerificationError):
             return Holds.OTHER_TIME if cause.verify_code in BY_DATE else Holds.OTHER_SECRET

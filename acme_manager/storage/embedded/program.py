@@ -1,4 +1,4 @@
-"""OpenBao as a child process: started from one file, always stopped with its parent, and what its log says."""
+"""Runs OpenBao as a child process that always stops with its parent, and interprets its log."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from acme_manager.errors import EmbeddedStorageUnusable
 from acme_manager.storage.embedded.folder import StorageFolder
 from acme_manager.util.files import MemoryFiles
 
-_STOP = 10.0  # seconds until OpenBao is killed
-_TETHER_ENDS = 2.0  # seconds
+_STOP = 10.0  # then OpenBao is killed
+_TETHER_ENDS = 2.0
 
 
 def find_binary() -> str:
@@ -60,7 +60,7 @@ def _minor(version: str) -> tuple[int, ...]:
 
 
 class StorageProgram:
-    """A started OpenBao. `lifeline` leads to its tether."""
+    """A started OpenBao process. `watchdog_fd` is the write end of the pipe to its watchdog."""
 
     def __init__(self, process: trio.Process, lifeline: int) -> None:
         self._process = process
@@ -68,17 +68,20 @@ class StorageProgram:
         self.pid = process.pid
 
     def vouch(self, *, leads: bool) -> None:
-        """Say that all is well. If it `leads`, it ends unless that is said again within 20 s."""
-        with suppress(BlockingIOError):  # somebody has killed the tether
+        """Send a heartbeat.
+
+        If `is_leader`, the watchdog stops OpenBao unless the next heartbeat arrives within 20 s.
+        """
+        with suppress(BlockingIOError):  # the watchdog has been killed
             os.write(self._lifeline, b"1" if leads else b"0")
 
     async def ended(self) -> str:
-        """Wait until it ends, and return how, in words."""
+        """Wait until the process exits, and return a description of its exit status."""
         status = await self._process.wait()
         return f"killed by {signal.Signals(-status).name}" if status < 0 else f"status {status}"
 
     async def stop(self) -> None:
-        """Stop it, gracefully if possible. Its watcher ends when the lifeline closes."""
+        """Stop the process, gracefully if possible. The watchdog exits when its pipe closes."""
         with trio.move_on_after(_STOP, shield=True):
             self._process.terminate()
             await self._process.wait()
@@ -86,7 +89,7 @@ class StorageProgram:
         await self.kill()
 
     async def kill(self) -> None:
-        """End it at once, also if it is frozen."""
+        """Kill the process immediately, even if it is frozen."""
         self._process.kill()
         with trio.move_on_after(_STOP, shield=True):
             await self._process.wait()
@@ -96,23 +99,23 @@ class StorageProgram:
 async def started(
     folder: StorageFolder, configuration: Mapping[str, Any], files: MemoryFiles
 ) -> AsyncIterator[StorageProgram]:
-    """Run OpenBao in the folder until the block ends. The tether ends it if we are killed.
+    """Run OpenBao in the folder until the block ends. The watchdog stops OpenBao if this process is killed.
 
-    The configuration has credentials, so it is one more of the `files`. It is JSON, which OpenBao reads like HCL: so no
-    value can break out of its quotes.
+    The configuration has credentials, so it is added to the in-memory `files`. It is JSON, which OpenBao reads like
+    HCL, so no value can break out of its quotes.
     """
     server = [find_binary(), "server", f"-config={files.add(msgspec.json.encode(configuration))}"]
-    lifeline, our_end = os.pipe()
-    os.set_blocking(our_end, False)
-    with os.fdopen(lifeline, "rb", buffering=0), os.fdopen(our_end, "wb", buffering=0) as ours:
-        program = StorageProgram(await _spawn(server, folder, lifeline, files.descriptors), our_end)
+    watchdog_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    with os.fdopen(watchdog_fd, "rb", buffering=0), os.fdopen(write_fd, "wb", buffering=0) as write_end:
+        program = StorageProgram(await _spawn(server, folder, watchdog_fd, files.descriptors), write_fd)
         try:
             yield program
         finally:
             await program.stop()  # noqa: ASYNC102 it shields itself
-            ours.close()
-            # What has watched the program would stay as a zombie if it is our child by now: that is so if we are
-            # process 1 of a container, or if a plugin has run.
+            write_end.close()
+            # The watchdog would remain as a zombie if it has become a child of this process. That happens if this
+            # is process 1 of a container, or if a plugin has run.
             with trio.move_on_after(_TETHER_ENDS, shield=True), suppress(ChildProcessError):
                 await trio.to_thread.run_sync(os.waitpid, -program.pid, 0, abandon_on_cancel=True)
 
@@ -123,10 +126,10 @@ async def _spawn(
     folder.socket.unlink(missing_ok=True)
     shutil.rmtree(folder.temporary, ignore_errors=True)  # a killed OpenBao has left something there
     folder.temporary.mkdir(mode=0o700, exist_ok=True)
-    tether = str(Path(__file__).with_name("parent_watchdog.py"))
+    watchdog = str(Path(__file__).with_name("parent_watchdog.py"))
     with os.fdopen(os.open(folder.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as log:
         return await trio.lowlevel.open_process(
-            [sys.executable, "-I", "-S", tether, str(lifeline), *server],
+            [sys.executable, "-I", "-S", watchdog, str(lifeline), *server],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -138,7 +141,7 @@ async def _spawn(
         )
 
 
-_LONGEST = 1024 * 1024  # bytes; then a new file begins, and the last one is kept
+_LONGEST = 1024 * 1024  # then the log is rotated, and one old file is kept
 _TAIL = 4000
 WRONG_KEY = "failed to decrypt keys from storage"
 DISK_FULL = "the disk of the storage is full"
@@ -151,11 +154,11 @@ TROUBLES = {
     "failed to get raft challenge": "no other storage node has accepted this node yet",
     "skipping new raft TLS config creation, keys are pending": "a node that is down delays TLS key rotation",
 }
-"""What OpenBao says, and what it means. `failed to unseal core` is no trouble: new storage begins so."""
+"""OpenBao's log messages and their meanings. `failed to unseal core` is not listed: new storage always logs it."""
 
 
 class BaoLog:
-    """The log of one OpenBao, from the moment on at which this was created."""
+    """Reads the lines that OpenBao has logged since this object was created."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -163,27 +166,29 @@ class BaoLog:
 
     def last_words(self) -> str:
         """Return the last lines, or the first ones of a panic: a temporary folder is deleted along with its log."""
-        said = self._since(self._begin)
-        said, panic, rest = said.partition(b"\npanic: ")
-        lines = [_plain(line) for line in _text((panic + rest)[:_TAIL] or said[-_TAIL:]).splitlines() if line.strip()]
+        content = self._since(self._begin)
+        content, panic, rest = content.partition(b"\npanic: ")
+        lines = [
+            _plain(line) for line in _text((panic + rest)[:_TAIL] or content[-_TAIL:]).splitlines() if line.strip()
+        ]
         return "Its last log lines: " + " / ".join(lines[:3] if panic else lines[-3:]) if lines else "Its log is empty."
 
     def troubles(self) -> Iterator[tuple[str, str]]:
-        """Yield each known trouble in the lines that are new: what it means, and OpenBao's own words."""
-        news = self._since(self._read)
-        news = news[: news.rfind(b"\n") + 1]
-        self._read += len(news)
-        lines = _text(news).splitlines()
-        for said, meaning in TROUBLES.items():
-            if line := next((line for line in lines if said in line), ""):
+        """Yield each known problem in the new lines: its meaning, and OpenBao's own message."""
+        unread = self._since(self._read)
+        unread = unread[: unread.rfind(b"\n") + 1]
+        self._read += len(unread)
+        lines = _text(unread).splitlines()
+        for phrase, meaning in TROUBLES.items():
+            if line := next((line for line in lines if phrase in line), ""):
                 yield meaning, _plain(line)
 
     def says(self, words: str) -> bool:
-        """Return whether the log has these words."""
+        """Return True if the log contains the phrase."""
         return words.encode() in self._since(self._begin)
 
     def trim(self) -> None:
-        """Begin a new file if this one has become long. OpenBao only appends, so it goes on at the new end."""
+        """Rotate the log if it has become large. OpenBao only appends, so it continues at the new end."""
         if self._path.exists() and self._path.stat().st_size > _LONGEST:
             with suppress(OSError):  # without space, there is no second file
                 self._path.with_suffix(".old").write_bytes(self._path.read_bytes())
@@ -203,10 +208,10 @@ def _text(content: bytes) -> str:
 
 
 def _plain(line: str) -> str:
-    """Return a line without JSON's decoration."""
+    """Return the message and error of a JSON log line, or the line itself if it is not JSON."""
     try:
-        facts = json.loads(line)
-        said, error = facts["@message"], facts.get("error")
+        record = json.loads(line)
+        message, error = record["@message"], record.get("error")
     except (ValueError, TypeError, KeyError):
         return line.strip()
-    return f"{said}: {error}" if error else str(said)
+    return f"{message}: {error}" if error else str(message)

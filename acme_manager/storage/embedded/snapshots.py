@@ -29,9 +29,8 @@ _log = structlog.get_logger(__name__)
 
 
 _SNAPSHOT = "sys/storage/raft/snapshot"
-_PATIENCE = 60.0  # seconds without progress
+_PATIENCE = 60.0
 _CHUNK = 1024 * 1024
-# seconds
 _LOOK_AT_PLAN = 60.0
 _LONGEST = 3600.0
 
@@ -41,68 +40,68 @@ async def save_snapshot(node: StorageNode, file: Path, rights: Rights = nullcont
 
     `rights` are those with which the file is used.
     """
-    async with _active_node(node) as client, client.stream("GET", _SNAPSHOT) as answer:
-        answer.raise_for_status()
+    async with _active_node(node) as client, client.stream("GET", _SNAPSHOT) as response:
+        response.raise_for_status()
         with replacement(file, rights) as new:
-            async for part in answer.aiter_raw():
+            async for part in response.aiter_raw():
                 new.write(part)
             await trio.to_thread.run_sync(_check, new, file)
 
 
 async def restore_snapshot(node: StorageNode, file: Path, opening: Callable[[Path], BinaryIO]) -> None:
-    """Replace all that is in storage by a snapshot. Raises EmbeddedStorageFailed and OSError.
+    """Replace the whole storage by a snapshot. Raises EmbeddedStorageFailed and OSError.
 
-    `opening` opens the file, which is read twice.
+    `open_file` opens the file, which is read twice.
     """
     with opening(file) as opened:
         await trio.to_thread.run_sync(_check, opened, file)
         async with _active_node(node) as client:
-            answer = await client.post(_SNAPSHOT, content=_parts(partial(trio.to_thread.run_sync, opened.read)))
-            if answer.status_code == httpx.codes.BAD_REQUEST:
+            response = await client.post(_SNAPSHOT, content=_parts(partial(trio.to_thread.run_sync, opened.read)))
+            if response.status_code == httpx.codes.BAD_REQUEST:
                 raise EmbeddedStorageFailed(
                     f"{file} was created with a different storage secret, so nothing was restored; restore it on a "
                     "cluster that uses the original secret"
                 )
-            answer.raise_for_status()
+            response.raise_for_status()
 
 
 async def keep_snapshots(node: StorageNode, bao: RunningBao, metrics: EmbeddedMetrics) -> None:
-    """Take regular snapshots for as long as this node is the active one, if the configuration wants any."""
-    plan = node.snapshots
+    """Save scheduled snapshots, if they are configured, whenever this node is the active node."""
+    schedule = node.snapshots
     part = "storage snapshots"
-    began = SystemClock().now().timestamp()
-    while plan is not None:
+    started_at = SystemClock().now().timestamp()
+    while schedule is not None:
         at = SystemClock().now()
         now = at.timestamp()
-        within = partial(in_folder, plan.folder)
+        within = partial(in_folder, schedule.folder)
         try:
-            latest = await within(plan.latest, now)
+            latest = await within(schedule.latest, now)
             metrics.snapshot.labels(str(node.folder.path)).set(latest)
-            if now >= latest + plan.interval and (await bao.keeper.call("GET", "sys/leader")).get("is_self"):
-                await within(plan.prepare, now)
-                await within(trio.run, save_snapshot, node, file := plan.file(at), patience=_LONGEST)
+            if now >= latest + schedule.interval and (await bao.keeper.call("GET", "sys/leader")).get("is_self"):
+                await within(schedule.prepare, now)
+                await within(trio.run, save_snapshot, node, file := schedule.file(at), patience=_LONGEST)
                 node.saved.append(file)
-                await within(plan.tidy, now)
+                await within(schedule.tidy, now)
         except (NoResponse, ErrorResponse):  # there is no leader, which others report
             pass
         except (EmbeddedStorageFailed, OSError) as error:
-            why = why_not_written(error, plan.folder, optional=True) if isinstance(error, OSError) else error
-            node.findings[part] = f"no snapshot could be saved in {plan.folder}: {why}"
+            cause = why_not_written(error, schedule.folder, optional=True) if isinstance(error, OSError) else error
+            node.findings[part] = f"no snapshot could be saved in {schedule.folder}: {cause}"
             _log.warning(
                 "scheduled storage snapshot failed; retrying. Check that snapshot_path is writable and has free space",
-                folder=str(plan.folder),
+                folder=str(schedule.folder),
                 error=str(error),
                 told="storage",
             )
             if isinstance(error, OSError) and error.errno in DISK_FULL:
-                plan.make_room(now)
+                schedule.make_room(now)
         else:  # another node may save them elsewhere, or none
-            late = now - max(latest, began) > 2 * plan.interval
-            told = (
-                f"no recent snapshot in {plan.folder}: set snapshot_path on every node to a directory that all nodes "
+            late = now - max(latest, started_at) > 2 * schedule.interval
+            message = (
+                f"no recent snapshot in {schedule.folder}: set snapshot_path on every node to a directory that all nodes "
                 "share"
             )
-            node.findings[part] = told if late else None
+            node.findings[part] = message if late else None
         await trio.sleep(_LOOK_AT_PLAN)
 
 
@@ -129,16 +128,16 @@ def _check(file: BinaryIO, name: Path) -> None:
 async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
     """Yield a client of the node that can take snapshots, and restore them."""
     try:
-        async with node.keeper(node.keys) as keeper:
-            url = (await keeper.call("GET", "sys/leader")).get("leader_address")
+        async with node.keeper(node.keys) as admin_client:
+            url = (await admin_client.call("GET", "sys/leader")).get("leader_address")
     except (NoResponse, ErrorResponse) as error:
         raise EmbeddedStorageFailed(
             f"the storage cluster is unavailable: {error}. See `acme-manager-server storage status`"
         ) from error
     if not url:
         raise EmbeddedStorageFailed("the storage cluster has no active node; see `acme-manager-server storage status`")
-    began = trio.current_time()
-    headers = {"X-Vault-Token": keeper.token}
+    started_at = trio.current_time()
+    headers = {"X-Vault-Token": admin_client.token}
     tls = node.peers().tls
     try:
         async with httpx.AsyncClient(
@@ -146,7 +145,7 @@ async def _active_node(node: StorageNode) -> AsyncIterator[httpx.AsyncClient]:
         ) as client:
             yield client
     except httpx.HTTPError as error:
-        after = f"after {trio.current_time() - began:.0f} s (the limit is one hour)"
+        after = f"after {trio.current_time() - started_at:.0f} s (the limit is one hour)"
         raise EmbeddedStorageFailed(
             f"the snapshot failed at {url} {after}: {reason(error)}. "
             "Check `acme-manager-server storage status`, then try again"

@@ -1,4 +1,4 @@
-"""Keeps the OpenBao of this node running, and says what is wrong with it."""
+"""Keeps this node's OpenBao running, and reports its problems."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from acme_manager.util.concurrency import background, leaves
 _log = structlog.get_logger(__name__)
 
 PROGRAM = "storage program"  # the part of `/ready` that is about this node's OpenBao
-_PATIENCE = 15.0  # seconds that a starting server waits for its storage; then it serves what it can without
-_PAUSES = Pauses(0.1, 30.0)  # before a restart
-_STEADY = 60.0  # seconds after which a failure is not a consequence of the last one
+_PATIENCE = 15.0  # then a starting server serves what it can without storage
+_PAUSES = Pauses(0.1, 30.0)
+_STEADY = 60.0  # a failure after this time is not a consequence of the previous failure
 _LOOK = 2.0
-# seconds for which a command waits for storage that it runs, and between two looks
+# For commands that start the storage themselves.
 _COMMAND = 60.0
 _MOMENT = 0.1
 
@@ -53,11 +53,11 @@ class Supervisor:
         return str(self._node.folder.path)
 
     def forget(self, host: str) -> None:
-        """Remove a node that is gone for good from the storage, too."""
+        """Remove a permanently lost node from the storage cluster at the next maintenance run."""
         self._node.forgotten.add(host)
 
     async def serve_command(self) -> None:
-        """Return once storage can be used. Raises EmbeddedStorageFailed if that takes nodes that are off."""
+        """Return once storage is usable. Raises EmbeddedStorageFailed if that requires nodes that are down."""
         with trio.move_on_after(_COMMAND):
             while not self.usable.is_set():
                 if reason := self._node.findings.get(CLUSTER):
@@ -73,65 +73,66 @@ class Supervisor:
         share_room: Callable[[str], Collection[str]] = lambda _host: (),
         snapshot_saved: Callable[[Path], None] = lambda _file: None,
     ) -> Mapping[str, str | None]:
-        """Return what `/ready` shows beside storage itself: parts, and what is wrong with each.
+        """Return the components that `/ready` shows beside storage itself, each with its problem or None.
 
-        `share_room` tells the other nodes that this host has free disk space ("" if it has none), and returns their
-        hosts that have free space. `snapshot_saved` is called with the file of each new scheduled snapshot.
+        `share_disk_status` announces to the other nodes that this host has free disk space ("" if it has none), and
+        returns their hosts that have free space. `snapshot_saved` is called with the file of each new scheduled
+        snapshot.
         """
         while self._node.saved:
             snapshot_saved(self._node.saved.pop(0))
-        free, few = self._node.folder.room()
-        copies = {}  # only if somebody has to do something
-        if (noted := self._node.folder.open_copies).exists():
+        free, is_low = self._node.folder.room()
+        copies = {}  # this component appears only if an administrator has to act
+        if (marker_file := self._node.folder.open_copies).exists():
             copies["storage copies"] = (
                 f"an earlier release stored the encryption keys in {self._path}, so a copy of this directory from "
                 "that time, such as a backup, can decrypt current data too. Delete these copies, or recreate the "
                 f"storage (see {manual('installation/embedded-storage.md')}). If no such copies exist, "
-                f"remove {noted} to clear this alert"
+                f"remove {marker_file} to clear this alert"
             )
         self._metrics.free.labels(self._path).set(free)
         self._node.roomy.clear()
-        self._node.roomy.update(share_room(self._node.place.host if self._node.place and not few else ""))
+        self._node.roomy.update(share_room(self._node.place.host if self._node.place and not is_low else ""))
         return {
             **self._node.findings,
             "storage disk": (
                 f"only {free >> 20} MB free at {self._path}: free up space, because storage stops on a full disk. "
                 "Meanwhile, a node with more free space leads the storage, if there is one"
             )
-            if few
+            if is_low
             else None,
             **copies,
         }
 
     async def run(self) -> None:
-        """Run OpenBao, and start it again whenever it ends.
+        """Run OpenBao, and restart it whenever it exits.
 
-        Raises EmbeddedStorageFailed if it has never been usable, and only a person can help. A node that has data, or
-        gets it from others, goes on trying: what it knows, it can still answer.
+        Raises EmbeddedStorageFailed if OpenBao has never been usable and only an administrator can help. A node that
+        has data, or gets data from other nodes, keeps trying, because it can still answer from memory.
         """
-        pauses = iter(_PAUSES)
+        delays = iter(_PAUSES)
         self._metrics.begin(self._path)
         while True:
-            began = trio.current_time()
+            started_at = trio.current_time()
             try:
                 await self._run_once()
             except (EmbeddedStorageFailed, OSError, BaseExceptionGroup) as raised:
                 error = _foreseen(raised)
                 if error is None or (not self.usable.is_set() and self._is_final(error)):
                     raise
-                if trio.current_time() - began > _STEADY:
-                    pauses = iter(_PAUSES)
-                pause = next(pauses)
+                if trio.current_time() - started_at > _STEADY:
+                    delays = iter(_PAUSES)
+                delay = next(delays)
                 _log.warning(
                     "embedded storage (OpenBao) exited and will be restarted. If this recurs, fix the cause shown in "
                     "the error field",
                     error=said(error),
-                    retry_in=pause,
+                    retry_in=delay,
                 )
                 self._metrics.restarts.labels(self._path).inc()
-                if pause > _PAUSES.first:
+                if delay > _PAUSES.first:
                     self._node.findings[PROGRAM] = f"OpenBao keeps exiting: {said(error)}"
-                await trio.sleep(pause)
+                await trio.sleep(delay)
             finally:
                 self._metrics.up.labels(self._path).set(0)
 
@@ -147,49 +148,49 @@ class Supervisor:
         node = self._node
         if node.place is not None:
             folder.keep_reserve()
-        completed = folder.completed
-        if completed is not None:
-            require_version(completed.version)
-            if not await may_go_on(node, completed):
-                completed = None
-        if completed is None and node.place is not None and node.place.others:
+        stored_marker = folder.completed
+        if stored_marker is not None:
+            require_version(stored_marker.version)
+            if not await may_go_on(node, stored_marker):
+                stored_marker = None
+        if stored_marker is None and node.place is not None and node.place.others:
             await obtain(node)
-            completed = folder.completed
-        if completed is None:
+            stored_marker = folder.completed
+        if stored_marker is None:
             folder.start_anew()
-        elif completed.alone:
-            folder.write_only_member(completed.node_id, node.raft_address)
-        known = completed or DataMarker(node_id=node.new_id())
-        async with node.running(known.node_id, create=completed is None) as bao:
+        elif stored_marker.alone:
+            folder.write_only_member(stored_marker.node_id, node.raft_address)
+        marker = stored_marker or DataMarker(node_id=node.new_id())
+        async with node.running(marker.node_id, create=stored_marker is None) as bao:
             loops = (
                 partial(self._watch, bao),
                 partial(self._vouch, bao),
                 partial(keep_snapshots, node, bao, self._metrics),
             )
             async with background(*loops) as nursery:
-                if completed is None:
-                    known = await self._wait_until_usable(bao, known)
+                if stored_marker is None:
+                    marker = await self._wait_until_usable(bao, marker)
                 else:  # which never happens if this node was removed
-                    nursery.start_soon(self._wait_until_usable, bao, known)
-                became = await look_after(node, bao, known, self._metrics)
-        if became is RaftStanding.MOVED_ALONE:
-            folder.complete(replace(known, alone=True))
+                    nursery.start_soon(self._wait_until_usable, bao, marker)
+                membership = await look_after(node, bao, marker, self._metrics)
+        if membership is RaftStanding.MOVED_ALONE:
+            folder.complete(replace(marker, alone=True))
         else:
-            kept = str(folder.set_aside(known))
+            old_data = str(folder.set_aside(marker))
             _log.warning(
                 "this node was removed from the storage cluster; moved its old data aside, and joining again. No "
                 "action is needed",
-                old_data=kept,
+                old_data=old_data,
             )
 
     async def _wait_until_usable(self, bao: RunningBao, known: DataMarker) -> DataMarker:
-        """Wait until OpenBao is usable, and note what it says in the marker of the data."""
+        """Wait until OpenBao is usable, and record its version and cluster ID in the data marker."""
         health = await wait_until_usable(self._node, bao)
         with suppress(NoResponse, ErrorResponse):  # the next start does it
             await extend_policies(bao.keeper, self._node.additions)
-        completed = known
+        updated_marker = known
         try:
-            completed = self._node.complete(known.node_id, health, known.forced)
+            updated_marker = self._node.complete(known.node_id, health, known.forced)
         except OSError:
             if self._node.folder.is_new:
                 raise
@@ -201,28 +202,28 @@ class Supervisor:
         if not self.usable.is_set():
             _log.info("embedded storage is ready", version=health.version, path=self._path)
         self.usable.set()
-        return completed
+        return updated_marker
 
     async def _watch(self, bao: RunningBao) -> None:
-        """Look regularly whether OpenBao answers, what it says, and whether it has space."""
-        answered = trio.current_time()
-        while trio.current_time() < answered + SILENCE:
-            answers = True
-            lacking = ""
+        """Check OpenBao's health, log and disk space periodically, and kill OpenBao if it stops responding."""
+        last_response_at = trio.current_time()
+        while trio.current_time() < last_response_at + SILENCE:
+            is_responding = True
+            local_problem = ""
             try:
                 await bao.keeper.health()
             except NoResponse as error:
-                # here: no reason to end an OpenBao that answers others
-                answers = False
-                lacking = shortage(error)
+                # A shortage in this process is no reason to kill an OpenBao that responds to others.
+                is_responding = False
+                local_problem = shortage(error)
             try:
                 self._read_log(bao.log)
             except OSError as error:
-                lacking = said(error)
-            self._metrics.up.labels(self._path).set(answers)
-            if answers or lacking:
-                answered = trio.current_time()
-                self._node.findings[PROGRAM] = f"can't monitor OpenBao: {lacking}" if lacking else None
+                local_problem = said(error)
+            self._metrics.up.labels(self._path).set(is_responding)
+            if is_responding or local_problem:
+                last_response_at = trio.current_time()
+                self._node.findings[PROGRAM] = f"can't monitor OpenBao: {local_problem}" if local_problem else None
             await trio.sleep(_LOOK)
         _log.error(
             "embedded storage (OpenBao) does not respond; killing and restarting it. If this recurs, check this "
@@ -233,16 +234,17 @@ class Supervisor:
         await bao.program.kill()  # `StorageNode.running` goes on from here
 
     async def _vouch(self, bao: RunningBao) -> None:
-        """Say every few seconds that OpenBao may lead the others, as we run and its disk takes writes. Never returns.
+        """Send heartbeats to the watchdog for as long as the disk accepts writes. Never returns.
 
-        Raft would go on with a leader whose disk hangs, and write nothing. So its tether ends it, also if we hang, too.
+        Raft would keep a leader whose disk hangs, and write nothing. The watchdog stops such a leader, even if this
+        process hangs too.
         """
-        leads = False
+        is_leader = False
         while self._node.place is not None and self._node.place.others:
             with suppress(NoResponse):  # then `_watch` ends it
-                leads = not (await bao.keeper.health()).standby
+                is_leader = not (await bao.keeper.health()).standby
             with trio.move_on_after(WRITE) as waiting, suppress(OSError):
-                if leads:
+                if is_leader:
                     await trio.to_thread.run_sync(self._node.folder.feel_disk, abandon_on_cancel=True)
             if waiting.cancelled_caught:
                 self._node.findings[PROGRAM] = (
@@ -256,15 +258,15 @@ class Supervisor:
                 )
                 self._metrics.handovers.labels(self._path, "disk").inc()
                 break
-            bao.program.vouch(leads=leads)
+            bao.program.vouch(leads=is_leader)
             await trio.sleep(PULSE)
         await trio.sleep_forever()
 
     def _read_log(self, log: BaoLog) -> None:
-        """Pass on what OpenBao says, and keep space for it."""
+        """Log the problems in OpenBao's log, rotate that log, and maintain the reserve of disk space."""
         full = False
-        for meaning, words in log.troubles():
-            _log.warning(meaning, openbao=words)
+        for meaning, message in log.troubles():
+            _log.warning(meaning, openbao=message)
             full = full or meaning == DISK_FULL
         log.trim()
         if self._node.place is not None:
@@ -272,14 +274,14 @@ class Supervisor:
 
 
 def _foreseen(raised: BaseException) -> EmbeddedStorageFailed | OSError | None:
-    """Return the error that counts, of one or several; None if there is one that nobody expects.
+    """Return the most significant of the raised errors, or None if any of them is unexpected.
 
-    An OSError means that the disk is full, too many files are open, or a file belongs to somebody else.
+    An OSError means that the disk is full, too many files are open, or a file belongs to another user.
     """
-    found = [one for one in leaves(raised) if isinstance(one, EmbeddedStorageFailed | OSError)]
-    if len(found) < len(leaves(raised)):
+    expected_errors = [error for error in leaves(raised) if isinstance(error, EmbeddedStorageFailed | OSError)]
+    if len(expected_errors) < len(leaves(raised)):
         return None
-    return max(found, key=lambda one: isinstance(one, EmbeddedStorageUnusable))
+    return max(expected_errors, key=lambda error: isinstance(error, EmbeddedStorageUnusable))
 
 
 @asynccontextmanager
@@ -300,10 +302,10 @@ async def open_embedded(node: StorageNode, metrics: EmbeddedMetrics) -> AsyncIte
         yield supervisor
 
 
-_NEXT_TRY = 1.0  # seconds between two attempts
-_AT_FIRST = 10.0  # seconds for which a reason lasts until it is worth a line in the log
+_NEXT_TRY = 1.0
+_AT_FIRST = 10.0
 _REMINDER = 60.0
-_CREATION = 600.0  # seconds; 3 are normal, but it waits for the disk hundreds of times
+_CREATION = 600.0  # 3 seconds are normal, but creation waits for the disk hundreds of times
 
 
 async def obtain(node: StorageNode) -> None:
@@ -331,21 +333,21 @@ async def obtain(node: StorageNode) -> None:
 
 
 async def may_go_on(node: StorageNode, completed: DataMarker) -> bool:
-    """Return whether OpenBao may start on this node's data.
+    """Return True if OpenBao may start on this node's data. Otherwise move the data aside, and return False.
 
-    It must not if others went on without it after a majority was lost for good: two such nodes are a majority of the
-    old cluster, and would go on with that.
+    OpenBao must not start if other nodes continued without this node after a permanent loss of quorum: two such nodes
+    are a majority of the old cluster, and would revive it.
     """
     if node.place is None or not node.place.others:
         return True
     ahead = outdated(completed.cluster, completed.forced, await node.peers().look(patience=CAREFUL))
     if ahead:
-        kept = str(node.folder.set_aside(completed))
+        old_data = str(node.folder.set_aside(completed))
         _log.warning(
             "the storage cluster was recovered without this node; moved this node's old data aside, and joining "
             "again. No action is needed",
             seen_at=ahead,
-            old_data=kept,
+            old_data=old_data,
         )
     return not ahead
 
@@ -365,7 +367,7 @@ async def _obtain(node: StorageNode) -> None:
     async with node.running(node_id, create=True, private=True) as bao:
         with trio.move_on_after(_CREATION):
             health = await wait_until_usable(node, bao)
-            with suppress(NoResponse, ErrorResponse):  # the care of the cluster does it a little later
+            with suppress(NoResponse, ErrorResponse):  # the cluster maintenance retries later
                 await replace_raft_certificate(bao.keeper, node.keys.raft, alone=True)
             node.complete(node_id, health, forced=0)
             _log.info("created the storage cluster", node=node_id)
@@ -381,7 +383,7 @@ async def _join(node: StorageNode, bao: RunningBao) -> bool:
     assert node.place is not None
     peers = node.peers()
     since = trio.current_time()
-    told = ""
+    logged_reason = ""
     while True:
         try:
             await bao.keeper.log_in()
@@ -396,12 +398,12 @@ async def _join(node: StorageNode, bao: RunningBao) -> bool:
         if reason != node.findings.get(CLUSTER):
             node.findings[CLUSTER] = reason
             since = now
-        if now > since + (_REMINDER if told == reason else _AT_FIRST):
+        if now > since + (_REMINDER if logged_reason == reason else _AT_FIRST):
             _log.warning(
                 "this node is still waiting to join or create the storage cluster. See the reason field for what to do",
                 reason=reason,
                 told="storage",
             )
             since = now
-            told = reason
+            logged_reason = reason
         await trio.sleep(_NEXT_TRY)
