@@ -75,8 +75,8 @@ def _obstacle(own: str, members: Collection[str], others: Mapping[str, Peer]) ->
         return f"waiting until the storage of {listed(members_with_data)} lets this node join; {reason}"
     if other_secret_members:
         return (
-            f"{own} has a different storage secret than {listed(other_secret_members)}: copy their secret to {own}, and restart "
-            f"{own}"
+            f"{own} has a different storage secret than {listed(other_secret_members)}: copy their secret to {own}, "
+            f"and restart {own}"
         )
     for member, peer in others.items():
         if peer.holds is Holds.NOTHING and peer.members != frozenset(members):
@@ -99,8 +99,8 @@ def _hindrance(own: str, peers: Mapping[str, Peer]) -> str:
         )
     if invalid_date_members := [member for member, peer in peers.items() if peer.holds is Holds.OTHER_TIME]:
         return (
-            f"a storage TLS certificate is not valid by the clock of {own} or {listed(invalid_date_members)}: correct the clock "
-            "that is wrong, and restart the server on that node"
+            f"a storage TLS certificate is not valid by the clock of {own} or {listed(invalid_date_members)}: correct "
+            "the clock that is wrong, and restart the server on that node"
         )
     return ""
 
@@ -206,8 +206,9 @@ def strangers(own: str, cluster: str, forced: int, peers: Mapping[str, Peer]) ->
     if not foreign_members:
         return ""
     return (
-        f"{own} belongs to a different storage cluster than {listed(foreign_members)}. Decide which data to keep. On the nodes "
-        "with the other data, stop the server, run `acme-manager-server storage reset`, and start the server again"
+        f"{own} belongs to a different storage cluster than {listed(foreign_members)}. Decide which data to keep. On "
+        "the nodes with the other data, stop the server, run `acme-manager-server storage reset`, and start the "
+        "server again"
     )
 
 

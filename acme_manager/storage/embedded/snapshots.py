@@ -98,8 +98,8 @@ async def keep_snapshots(node: StorageNode, bao: RunningBao, metrics: EmbeddedMe
         else:  # another node may save them elsewhere, or none
             late = now - max(latest, started_at) > 2 * schedule.interval
             message = (
-                f"no recent snapshot in {schedule.folder}: set snapshot_path on every node to a directory that all nodes "
-                "share"
+                f"no recent snapshot in {schedule.folder}: set snapshot_path on every node to a directory that all "
+                "nodes share"
             )
             node.findings[part] = message if late else None
         await trio.sleep(_LOOK_AT_PLAN)
