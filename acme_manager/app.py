@@ -1,7 +1,7 @@
-"""The server from start to stop: opens every part, in the order of their dependencies.
+"""Runs the server from start to stop, opening all components in the order of their dependencies.
 
-Read backwards, the nesting is the shutdown order: the API completes the requests in flight and stops, then the jobs
-stop, then the issuers, then storage; the signal handler goes last.
+The shutdown order is the reverse of the nesting: the API completes the requests in flight and stops, then the jobs
+stop, then the issuers, then storage. The signal handler stops last.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ _LOCAL = ["localhost", "127.0.0.1", "::1"]
 async def open_node_ring(
     context: NodeContext, storage: VaultStorage, on_forget: Callable[[str], None]
 ) -> AsyncIterator[Ring]:
-    """Open this node's part of the ring. Raises ConfigInvalid if it can't listen on its address.
+    """Start this node's gossip and leader election. Raises ConfigInvalid if listening on the gossip address fails.
 
     `on_forget` is called with the address of each node that is removed from the cluster permanently.
     """
@@ -85,10 +85,10 @@ async def open_node_ring(
     settings = ring_settings(config, context.flags)
     prefix = config.vault.certificate_prefix
     try:
-        bound = UdpTcpTransport.bind(*settings.address.bind)
+        bound_transport = UdpTcpTransport.bind(*settings.address.bind)
     except OSError as error:
-        where = join_host_port(*settings.address.bind)
-        message = f"cluster gossip can't listen on {where} (-ring.instance-port): {error}"
+        address = join_host_port(*settings.address.bind)
+        message = f"cluster gossip can't listen on {address} (-ring.instance-port): {error}"
         raise wrong_flag("-ring.instance-addr", message) from error
     fences = StoredFence(
         storage,
@@ -97,7 +97,7 @@ async def open_node_ring(
         place=_storage_in_words(config.vault, settings.address.host),
         tokens=keys.clean_prefix(config.vault.token_prefix),
     )
-    with bound as transport:
+    with bound_transport as transport:
         async with open_ring(
             settings,
             transport=transport,
@@ -113,23 +113,27 @@ async def open_node_ring(
 def own_names(flags: Flags) -> list[str]:
     """Return the names and addresses by which clients can reach this host.
 
-    Of IPv6, only the address that others are told: there are temporary ones.
+    Of the IPv6 addresses, only the advertised one is included, because others may be temporary.
     """
-    listening = parse_address(flags.listen_address)[0]
-    everywhere = listening in {None, "0.0.0.0", "::"}  # noqa: S104 it is not bound here
-    known = [urlsplit(flags.advertise_url).hostname, find_address(flags).host, socket.gethostname()]
-    others = sorted(str(one) for one in addresses_here() if one.version == 4) if everywhere else [listening]
-    return list(dict.fromkeys(one for one in (*known, *others, *_LOCAL) if one))
+    listen_host = parse_address(flags.listen_address)[0]
+    listens_on_all_addresses = listen_host in {None, "0.0.0.0", "::"}  # noqa: S104 it is not bound here
+    configured_names = [urlsplit(flags.advertise_url).hostname, find_address(flags).host, socket.gethostname()]
+    listen_addresses = (
+        sorted(str(address) for address in addresses_here() if address.version == 4)
+        if listens_on_all_addresses
+        else [listen_host]
+    )
+    return list(dict.fromkeys(name for name in (*configured_names, *listen_addresses, *_LOCAL) if name))
 
 
 def _storage_in_words(vault: VaultConfig, host: str) -> str:
-    """Return where storage is, for people. `host` is the address of this node."""
+    """Describe the location of storage for messages. `host` is the address of this node."""
     if vault.socket:
         return f"embedded storage, seen by {host}"
-    url = httpx.URL(vault.url).copy_with(username="", password="")  # nobody needs them to recognize it
+    url = httpx.URL(vault.url).copy_with(username="", password="")  # credentials are not needed to identify it
     engine, *paths = (part.strip("/") for part in (vault.secret_engine, vault.certificate_prefix, vault.token_prefix))
-    place = f"{str(url).rstrip('/')} {' and '.join(f'{engine}/{path}' for path in paths)}"
-    return place + (f" in the namespace {vault.namespace}" if vault.namespace else "")
+    location = f"{str(url).rstrip('/')} {' and '.join(f'{engine}/{path}' for path in paths)}"
+    return location + (f" in the namespace {vault.namespace}" if vault.namespace else "")
 
 
 def make_dns_solvers(context: NodeContext, storage: VaultStorage, ring: Ring, state: State) -> DnsSolvers:
@@ -152,9 +156,9 @@ def make_issuers(
     own: Mapping[str, Solver],
     nursery: trio.Nursery,
 ) -> IssuerKeeper:
-    """Make what opens the configured CAs once it is started, and then follows changes to the configuration.
+    """Create the pool that opens the configured CAs when started, and then follows configuration changes.
 
-    `own` are the methods of `http_challenge` that our nodes answer themselves.
+    `builtin_solvers` are the methods of `http_challenge` that the nodes answer themselves.
     """
 
     storage = GuardedStorage(PackingStorage(vault, ring.format), ring.storage)
@@ -162,30 +166,32 @@ def make_issuers(
     ca_records = CaRecords(storage, context.settings.vault.certificate_prefix)
 
     @cache
-    def private_ca(path: str) -> EngineCa:
+    def get_private_ca(path: str) -> EngineCa:
         return EngineCa(path, vault.pki(path), ca_records, context.clock, storage_format=ring.format, built_in=built_in)
 
-    def opened(config: IssuerConfig, whole: Config) -> AbstractAsyncContextManager[Issuer]:
+    def open_configured_issuer(config: IssuerConfig, server_config: Config) -> AbstractAsyncContextManager[Issuer]:
         if config.type == VAULT_PKI:
             metrics = IssuanceMetrics.on(context.registry)
-            ca = private_ca(config.engine)
+            ca = get_private_ca(config.engine)
             return nullcontext(PkiIssuer(config, ca.engine, metrics, context.clock, ca, built_in=built_in))
-        key = keys.ACCOUNT.at(whole.vault.certificate_prefix, config.name)
+        key = keys.ACCOUNT.at(server_config.vault.certificate_prefix, config.name)
         accounts = AccountPlace(storage, key, ring.format)
-        return open_issuer(config, whole.common, whole.environ, context.registry, context.clock, accounts)
+        return open_issuer(
+            config, server_config.common, server_config.environ, context.registry, context.clock, accounts
+        )
 
     methods = DnsMethods(solvers, context.settings, context.clock)
     responders = Responders(own=own, settings=context.settings, clock=context.clock)
     return IssuerKeeper(
         nursery,
         Issuers({}, http_solver=responders.solver, dns_solver=methods.solver),
-        opened,
+        open_configured_issuer,
         replaced=context.findings.forget,
         closed=IssuanceMetrics.on(context.registry).forget,
     )
 
 
-_INTERVAL = 10.0  # seconds between looks at what this node needs
+_INTERVAL = 10.0
 _REFUSED = "refused-login.json"
 _log = structlog.get_logger(__name__)
 
@@ -205,31 +211,32 @@ async def serve(
     sources: Sources | None = None,
     started: Callable[[Running], None] | None = None,
 ) -> None:
-    """Run a node until a signal stops it, or ends its start. An error inside is raised as itself, not in a group.
+    """Run a node until a signal stops it, also during start-up. An error is raised as itself, not in a group.
 
-    `sources` are where the configuration is read from while the node runs, by default those that the flags specify.
+    `sources` are where the configuration is read from while the node runs; by default, the files that the flags
+    specify.
     """
     stopping = trio.Event()
-    hangup = Bell()
-    context = NodeContext.of(config, flags, sources or Sources.of(flags, os.environ), hangup)
+    reload_requested = Bell()
+    context = NodeContext.of(config, flags, sources or Sources.of(flags, os.environ), reload_requested)
     listening = trio.Event()
-    node = trio.CancelScope()
+    node_scope = trio.CancelScope()
 
-    def tell(running: Running) -> None:
+    def notify_started(running: Running) -> None:
         listening.set()
         if started is not None:
             started(running)
 
-    async def end_start() -> None:
-        """Cancel a node that is to stop before it listens: nobody waits for an answer."""
+    async def cancel_if_stopped_during_startup() -> None:
+        """Cancel a node that must stop before it listens: no request is waiting for a response."""
         await stopping.wait()
         if not listening.is_set():
-            node.cancel(reason="a signal has ended the start")
+            node_scope.cancel(reason="a signal has ended the start")
 
-    async with background(end_start) as outer:
-        await outer.start(watch_signals, stopping, hangup, context.systemd)
-        with node:
-            await run_node(context, stopping, tell)
+    async with background(cancel_if_stopped_during_startup) as nursery:
+        await nursery.start(watch_signals, stopping, reload_requested, context.systemd)
+        with node_scope:
+            await run_node(context, stopping, notify_started)
 
 
 def _audit_snapshot(audit: Audit, file: Path) -> None:
@@ -238,7 +245,7 @@ def _audit_snapshot(audit: Audit, file: Path) -> None:
 
 
 async def run_node(context: NodeContext, stopping: trio.Event, started: Callable[[Running], None]) -> None:
-    """Run a node until `stopping` is set, without signals."""
+    """Run a node until `stopping` is set, without handling signals."""
     settings = context.settings
     flags = context.flags
     tls = Tls(flags, settings.config.tls, own_names(flags), context.clock)
@@ -249,60 +256,84 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         run_embedded(settings.config, flags, context.registry) as embedded,
         open_vault(settings.vault, context.registry, known=KnownCredentials(folder and folder / _REFUSED)) as storage,
         open_node_ring(context, storage, embedded.forget if embedded else lambda _host: None) as ring,
-        background() as open_cas,
+        background() as issuer_nursery,
         open_forwarder(ring, tls, lambda: Waits(answer=settings.common.cert_timeout + 30)) as forwarder,
     ):
         state = State(ring)
         solvers = make_dns_solvers(context, storage, ring, state)
         http = HttpChallenges(ring, ring.leads)
         tls_alpn = TlsChallenges(ring, ring.leads)
-        keeper = make_issuers(
-            context, storage, ring, solvers, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, open_cas
+        issuer_pool = make_issuers(
+            context, storage, ring, solvers, {STORED_BUILTIN: http, "tls-alpn-01": tls_alpn}, issuer_nursery
         )
-        base = make_base(context, PackingStorage(storage, ring.format), ring, state, keeper.issuers, solvers)
-        acme_clients = AcmeClientRegistry(base)
-        node = make_services(base, http, acme_clients, storage_health=storage.health, storage_denial=storage.denial)
+        deps = make_base(context, PackingStorage(storage, ring.format), ring, state, issuer_pool.issuers, solvers)
+        acme_clients = AcmeClientRegistry(deps)
+        node = make_services(deps, http, acme_clients, storage_health=storage.health, storage_denial=storage.denial)
         services = node.services
-        duties = base.duties
-        acme, endpoint = make_acme_server(base, services, acme_clients)
+        tasks = deps.duties
+        acme, endpoint = make_acme_server(deps, services, acme_clients)
 
-        own = [tls_order.certificate(base.state, services.certificates), *([endpoint.certificate] if endpoint else [])]
-        tls_settings = look_after_tls(base, tls, own, services.plain, storage.shown)
-        look_after_process(base)
-        look_after_clock(base, storage.clock, services.renewals.bell.ring)
+        server_certificates = [tls_order.certificate(deps.state, services.certificates)]
+        if endpoint:
+            server_certificates.append(endpoint.certificate)
+        tls_subscriber = look_after_tls(deps, tls, server_certificates, services.plain, storage.shown)
+        look_after_process(deps)
+        look_after_clock(deps, storage.clock, services.renewals.bell.ring)
         services.private_cas.add_duties(storage.pki)
-        duties.watch(_INTERVAL, "forwarding", forwarder.look)
+        tasks.watch(_INTERVAL, "forwarding", forwarder.look)
         if embedded:
-            # This node's storage hears of the others, and people of its snapshots.
-            look = partial(embedded.look, partial(share_room, ring), partial(_audit_snapshot, services.audit))
-            duties.watch(_INTERVAL, "embedded storage", look)
-        elif not flags.dev:  # then nobody else keeps the storage
-            watch_external_storage(base, storage.life_of_secret_id, storage.deletions.look, storage.look_at_rights)
+            # Tell the embedded storage about the other nodes, and record its snapshots in the audit log.
+            check_embedded_storage = partial(
+                embedded.look, partial(share_room, ring), partial(_audit_snapshot, services.audit)
+            )
+            tasks.watch(_INTERVAL, "embedded storage", check_embedded_storage)
+        elif not flags.dev:  # in dev mode, no separate operator manages the storage
+            watch_external_storage(deps, storage.life_of_secret_id, storage.deletions.look, storage.look_at_rights)
 
-        described = Follower(context.descriptions.go_by)
+        plugin_descriptions = Follower(context.descriptions.go_by)
         budgets = Follower(services.budgets.go_by)
         ring_keys = Follower(lambda changed: ring.set_keyring(keyring(changed)))
-        parts = (solvers, described, budgets, keeper, ring_keys, tls, tls_settings, storage)  # this logs in
-        await follow_configuration(base, parts, storage, services.audit)
-        lead(base, node.leader, ring.replica.reconciled)
+        components = (
+            solvers,
+            plugin_descriptions,
+            budgets,
+            issuer_pool,
+            ring_keys,
+            tls,
+            tls_subscriber,
+            storage,
+        )  # preparing storage logs in
+        await follow_configuration(deps, components, storage, services.audit)
+        lead(deps, node.leader, ring.replica.reconciled)
 
-        terms = [partial(ring.election.whenever_leading, one) for one in duties.terms]
-        closing = [partial(one.close_when, stopping) for one in (services.changes, services.signals, acme.orders)]
-        with duties.following():
-            # Not before: meanwhile the ring sends everything that it has, which would all be told at once.
-            await keeper.start(context.settings.config)
+        terms = [partial(ring.election.whenever_leading, run_term) for run_term in tasks.terms]
+        close_on_stop = [
+            partial(service.close_when, stopping) for service in (services.changes, services.signals, acme.orders)
+        ]
+        with tasks.following():
+            # Subscribe only now: until here, gossip delivers the whole state, which would trigger all callbacks at
+            # once.
+            await issuer_pool.start(context.settings.config)
             async with (
-                background(*terms, partial(base.state.catch_up, ring), *closing, *duties.always.loops) as beside,
-                trio.open_nursery() as api,
+                background(
+                    *terms, partial(deps.state.catch_up, ring), *close_on_stop, *tasks.always.loops
+                ) as task_nursery,
+                trio.open_nursery() as api_nursery,
             ):
                 app = Site(services, ApiSettings.from_flags(flags), forwarder, acme, tls)
-                doors = [endpoint.door(app)] if endpoint else []
-                serving = partial(
-                    serve_api, app, flags, stopping=stopping, tls=tls, validation=tls_alpn.certificate, more=doors
+                additional_listeners = [endpoint.door(app)] if endpoint else []
+                run_api = partial(
+                    serve_api,
+                    app,
+                    flags,
+                    stopping=stopping,
+                    tls=tls,
+                    validation=tls_alpn.certificate,
+                    more=additional_listeners,
                 )
-                urls = await api.start(serving)
-                key = {"tls_key": tls.identity.pin} if tls.identity else {}
-                _log.info("server listening", urls=",".join(urls), instance=services.instance_id, **key)
+                urls = await api_nursery.start(run_api)
+                tls_key_field = {"tls_key": tls.identity.pin} if tls.identity else {}
+                _log.info("server listening", urls=",".join(urls), instance=services.instance_id, **tls_key_field)
                 if context.systemd:
-                    beside.start_soon(keep_systemd_informed, context.systemd, services.health, settings)
+                    task_nursery.start_soon(keep_systemd_informed, context.systemd, services.health, settings)
                 started(Running(urls, services, stopping))

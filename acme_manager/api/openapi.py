@@ -70,7 +70,7 @@ class Plain(enum.Enum):
 Nothing, Text, Csv, Lines, File = Plain
 
 
-class describe:  # noqa: N801 it is used as a decorator
+class describe:  # noqa: N801 used as a decorator
     """A decorator that gives the OpenAPI document the details that a handler's signature lacks.
 
     A caller needs one of the schemes in `security`; if `security` is empty, the route is public. If a response has
@@ -287,7 +287,7 @@ def _spell_null(properties: dict[str, Any]) -> None:
             del schema["anyOf"]
             non_null = [alternative for alternative in alternatives if alternative != {"type": "null"}]
             has_single_type = len(non_null) == 1 and "type" in non_null[0]
-            # It counts only beside a type; what is referred to is an object.
+            # `nullable` only takes effect next to `type`, and referenced schemas are objects.
             schema |= {**(non_null[0] if has_single_type else {"type": "object", "allOf": non_null}), "nullable": True}
 
 

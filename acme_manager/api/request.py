@@ -1,4 +1,4 @@
-"""The current request, with what Quart does not know: who sent it from where, and which credentials it contains."""
+"""The current request, extended with its sender, its source address and the credentials that it contains."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ from acme_manager.services.wiring import Services
 
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
 API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'
-CHALLENGES = "/.well-known/acme-challenge/"  # where CAs come without TLS (RFC 8555 section 8.3)
+CHALLENGES = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
 PATHS_WITHOUT_TLS = (CHALLENGES, CRL_PATH)  # fetching a CRL over TLS would need a CRL first (RFC 5280 section 8)
 PREFIX = "X-Acme-Manager-"
 HOP = PREFIX + "Hop"  # the node that has forwarded a request
-# Extensions in the scope of a request:
-NEEDS_TLS = "acme_manager.needs_tls"  # it has come without TLS where there has to be
-NO_ROOM = "acme_manager.no_room"  # its connection is one too many
+# Extensions in the ASGI scope of a request:
+NEEDS_TLS = "acme_manager.needs_tls"  # the request came without TLS, but TLS is required
+NO_ROOM = "acme_manager.no_room"  # the connection exceeds the node's limit
 _MARK = "[a credential]"
-_COMPRESSED = re.compile("-(gzip|br|zstd|deflate)$")  # as Apache and Caddy mark a tag; nginx and HAProxy use `W/`
-_HTTP_1_0 = "1.0"  # which nginx speaks unless told otherwise, and hardly any client
+_COMPRESSED = re.compile("-(gzip|br|zstd|deflate)$")  # added by Apache and Caddy; nginx and HAProxy use `W/`
+_HTTP_1_0 = "1.0"  # nginx's default towards upstream servers; hardly any client uses it
 _BY_PROXIES = re.compile(r"Via|Forwarded|X-Forwarded-.+|X-Real-IP", re.IGNORECASE)
-_SHORTEST = 8  # characters; anything shorter is not a valid credential
+_SHORTEST = 8  # in characters
 
 
 class ApiRequest(TrioRequest):
-    """A request, with what becomes known about it while it is served."""
+    """A request, with the details that are collected while it is served."""
 
-    # None of our blueprints has its own hooks, and Quart would look for them four times per request.
+    # No blueprint has its own hooks, and Quart would search for them four times per request.
     blueprint = None
     blueprints: ClassVar[list[str]] = []
 
@@ -49,53 +49,55 @@ class ApiRequest(TrioRequest):
     owner: str = ""  # the token's username, once it is authenticated
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
     purpose: str = ""  # of the caller's token or API key
-    renewal_due: bool = False  # whether the caller should renew its token
-    action: str | None = ""  # the audit log's action if it is not that of the route; None: not recorded
-    audited: str = ""  # the audit log's object if it is not in `names`: the ID of a token or operation, a node's name
-    changed: str = ""  # what it changes, for the audit log
-    begun: bool = False  # whether what it asks for goes on after the response: the audit log then has status 202
-    for_anybody: bool = False  # whether strangers can do that: the audit log counts such requests
-    failure: str = ""  # why it was refused or failed
-    names: Mapping[str, str] = {}  # the certificate that it is about, for problem documents
-    credentials: tuple[str, ...] | None = None  # those in it, once somebody needs to know (api/request.py)
-    ignored: str = ""  # the unknown keys of its body
-    waited: float = 0.0  # seconds that the caller asked us to wait: not part of the response time
-    passed_to: str = ""  # the node that it was forwarded to
-    counts_for: str = ""  # the owner in whose share it is (api/capacity.py)
+    renewal_due: bool = False
+    action: str | None = ""  # overrides the route's action; None: the request is not audited
+    audited: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
+    changed: str = ""  # a description of the changes
+    begun: bool = False  # if True, the audit entry has status 202
+    for_anybody: bool = False  # if True, the audit log counts similar requests
+    failure: str = ""  # why the request was refused or failed
+    names: Mapping[str, str] = {}  # identifies the certificate in problem documents
+    credentials: tuple[str, ...] | None = None  # the credentials in the request, collected on first use
+    ignored: str = ""  # the unknown keys of the body
+    waited: float = 0.0  # excluded from the response time
+    passed_to: str = ""  # the node that the request was forwarded to
+    counts_for: str = ""  # the owner whose concurrency limit the request counts against (api/capacity.py)
     challenge: str = BEARER_CHALLENGE  # how to authenticate for this route (RFC 9110 section 11.6.1)
 
     @property
     def who(self) -> str:
-        """Who sent it: all administrators with an API key are one `actor`."""
+        """The sender's name for people. `actor` alone is the same for all administrators with an API key."""
         return actor_name(self.actor, self.purpose)
 
     def is_marked(self, extension: str) -> bool:
-        """Return whether the listener has something to say about its connection."""
+        """Return whether the listener has set this extension in the request's ASGI scope."""
         return extension in self.scope.get("extensions", ())
 
     @property
     def is_proxied(self) -> bool:
-        """Whether a proxy has said that it is in between."""
+        """Whether the headers or the HTTP version show that the request came through a proxy."""
         return self.http_version == _HTTP_1_0 or any(map(_BY_PROXIES.fullmatch, self.headers.keys()))
 
     def may_be_below_path(self, external_url: str) -> bool:
-        """Return whether a proxy in between may have removed the beginning of its path.
+        """Return whether a proxy may have stripped a prefix from the request's path.
 
-        `external_url` is where browsers find the server, if that is configured.
+        `external_url` is the server's URL for browsers, if configured.
         """
-        return self.is_proxied and not (external_url and not urlsplit(external_url).path)
+        if not self.is_proxied:
+            return False
+        return not external_url or bool(urlsplit(external_url).path)
 
     @property
     def scheme_outside(self) -> str:
-        """What the client speaks to the first proxy, as the header says. Each proxy may add a word, and anyone."""
+        """The client's scheme according to `X-Forwarded-Proto`. Each proxy may append a value; anyone can forge it."""
         return self.headers.get("X-Forwarded-Proto", "").partition(",")[0].strip().lower()
 
     @property
     def versions(self) -> Container[str] | None:
-        """The versions in `If-Match`, one of which the caller wants to change; None if it is missing.
+        """The versions in `If-Match`, of which the stored version must be one; None if the header is missing.
 
-        A proxy that compresses marks the tags of what passes, and clients send them back like that. Ours name what is
-        stored, not the bytes of a response.
+        A compressing proxy adds a suffix to ETags, and clients send the suffix back. It is removed, because this
+        server's ETags identify the stored record, not the bytes of a response.
         """
         tags = self.if_match
         if "If-Match" not in self.headers or tags.star_tag:
@@ -103,17 +105,17 @@ class ApiRequest(TrioRequest):
         return {_COMPRESSED.sub("", tag) for tag in tags.as_set(include_weak=True)}
 
     async def content(self) -> bytes:
-        """Return its body. Raises HTTPException if that is too large, or does not arrive in time."""
+        """Return the body. Raises HTTPException if the body is too large or does not arrive in time."""
         return cast("bytes", await self.get_data(as_text=False))
 
     def note_change(self, words: str) -> None:
-        """Have the audit log say what the request changes."""
+        """Set the description of the request's changes for the audit log."""
         self.changed = words
 
     def note_pending_approval(self, pending: ApprovalPending, *, always: bool = False) -> None:
-        """Have the audit log record an approval request instead of a refusal.
+        """Make the audit log record an approval request instead of a refusal.
 
-        Programs retry until they have the approval, so a retry is only recorded with `always`.
+        Clients retry until they have the approval, so a retry is only recorded with `always`.
         """
         self.action = "approval.request" if pending.new_names or always else None
         self.changed = " ".join(pending.new_names or [pending.name])
@@ -123,7 +125,7 @@ class ApiRequest(TrioRequest):
 
 def current_request() -> ApiRequest:
     """Return the request that this task is serving."""
-    # Itself: a proxy costs more with each use. The method is documented, and exists in each version of Quart.
+    # Unwrap the proxy, which costs time on each use. The method is documented, and exists in every Quart version.
     return cast("LocalProxy[ApiRequest]", proxy)._get_current_object()  # noqa: SLF001
 
 
@@ -133,23 +135,25 @@ def services() -> Services:
 
 
 def is_browser() -> bool:
-    """Return whether `Accept` asks for a page (`text/html`); programs ask for JSON, for anything or for nothing."""
+    """Return whether `Accept` asks for HTML. Programs ask for JSON or `*/*`, or omit the header."""
     accept = current_request().headers.get("Accept", "")
     return "text/html" in accept and "application/json" not in accept
 
 
 def lead_to(page: str) -> Response:
-    """Redirect a browser to a page. The address is relative, so that it works below any path prefix."""
+    """Redirect a browser to a page. The URL is relative, so that it works under any path prefix."""
     return Response(b"", 303, headers={"Location": page, "Vary": "Accept"})
 
 
 def without_credentials(text: str, request: ApiRequest, tokens: Tokens) -> str:
-    """Return a text about a request without the credentials that the request has anywhere."""
+    """Replace each credential that occurs anywhere in the request with a placeholder in `text`."""
     if request.credentials is None:
-        found = {*_in_headers(request), *filter(tokens.is_credential, _among_names(request))}
-        request.credentials = tuple(sorted((one for one in found if len(one) >= _SHORTEST), key=len, reverse=True))
-    for one in request.credentials:
-        text = text.replace(one, _MARK)
+        candidates = {*_in_headers(request), *filter(tokens.is_credential, _among_names(request))}
+        request.credentials = tuple(
+            sorted((credential for credential in candidates if len(credential) >= _SHORTEST), key=len, reverse=True)
+        )
+    for credential in request.credentials:
+        text = text.replace(credential, _MARK)
     return text
 
 
@@ -164,13 +168,13 @@ def _in_headers(request: ApiRequest) -> Iterator[str]:
 
 
 def _among_names(request: ApiRequest) -> Iterator[str]:
-    queried = (value for _, value in request.args.items(multi=True))
-    texts = (*request.path.split("/"), *queried, request.audited, *request.names.values())
-    return (one for one in texts if len(one) >= _SHORTEST)
+    query_values = (value for _, value in request.args.items(multi=True))
+    texts = (*request.path.split("/"), *query_values, request.audited, *request.names.values())
+    return (text for text in texts if len(text) >= _SHORTEST)
 
 
 def sender_of(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
-    """Return what the audit log says about who has sent a request."""
+    """Return the fields of an audit entry that identify a request's sender."""
     source, forwarded_for = where_from(request, cluster)
     return {
         "actor": request.actor,
@@ -182,33 +186,33 @@ def sender_of(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
 
 
 def where_from(request: ApiRequest, cluster: Cluster) -> tuple[str, str]:
-    """Return the address that a request came from, and the addresses in its headers, which anyone can forge.
+    """Return a request's source address, and the addresses in its forwarding headers, which anyone can forge.
 
-    If another of our nodes forwarded the request, it came from where that node says.
+    If another cluster node forwarded the request, the source is the address that this node reports.
     """
     client = request.scope.get("client")
     peer = str(client[0]) if client else ""
-    said = request.headers.getlist("X-Forwarded-For") or request.headers.getlist("X-Real-Ip")
-    before = [one.strip() for line in said for one in line.split(",")]
-    if before and _is_ours(request.headers.get(HOP, ""), peer, cluster):
-        peer = before.pop()
-    return peer, ", ".join(before)
+    header_values = request.headers.getlist("X-Forwarded-For") or request.headers.getlist("X-Real-Ip")
+    forwarded_for = [address.strip() for line in header_values for address in line.split(",")]
+    if forwarded_for and _is_ours(request.headers.get(HOP, ""), peer, cluster):
+        peer = forwarded_for.pop()
+    return peer, ", ".join(forwarded_for)
 
 
 def current_source() -> tuple[str, str]:
-    """Return the address that a request came from, and the last one in its headers: whose wrong credentials count."""
-    peer, before = where_from(current_request(), services().cluster)
-    return peer, str(address_in(before.rpartition(",")[2].strip()))[:64]
+    """Return the request's source address and last forwarded address, by which wrong credentials are counted."""
+    peer, forwarded_for = where_from(current_request(), services().cluster)
+    return peer, str(address_in(forwarded_for.rpartition(",")[2].strip()))[:64]
 
 
 def current_place() -> str:
-    """Return where the sender of the current request is, for people: hosts behind a proxy are not one."""
+    """Return the sender's address for people, including the forwarded address that tells proxied hosts apart."""
     address, forwarded_for = current_source()
     return f"{forwarded_for} via {address}" if forwarded_for else address
 
 
 def note_fetch(id: CertificateId, by: str) -> None:
-    """Record that the sender of the current request gets that certificate."""
+    """Record that the sender of the current request has fetched a certificate."""
     user_agent = current_request().headers.get("User-Agent", "")
     services().fetches.note(id, by=by, address=current_place(), user_agent=user_agent)
 

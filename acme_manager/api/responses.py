@@ -1,11 +1,11 @@
-"""Responses with JSON. However long, they hold up no other requests."""
+"""Builds JSON responses. Long responses are streamed, so that they don't block other requests."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from datetime import datetime
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, TypeVar
 
 import msgspec
@@ -14,36 +14,41 @@ from quart import Response, stream_with_context
 from acme_manager.domain.go_json import Line, encode, join
 from acme_manager.domain.times import rfc3339
 
-_PART = 64 * 1024  # bytes of a response to make and send at a time
-TRANSFER = 300.0  # seconds for a long one, as long as a connection may be idle: 12 MB at 0.3 Mbit/s
+_PART = 64 * 1024  # encoded and sent at a time
+TRANSFER = 300.0  # for a long response; as long as a connection may be idle: 12 MB at 0.3 Mbit/s
 _JSON = "application/json"
-_NOT_STORED = {"Cache-Control": "no-store"}  # a response may have a key or a token
+_NOT_STORED = {"Cache-Control": "no-store"}  # a response may contain a key or a token
+_MISSING: Any = object()
 
 S = TypeVar("S", bound=msgspec.Struct)
 _fields = functools.cache(msgspec.structs.fields)
 
 
 def filled(shape: type[S], *sources: object, **more: Any) -> S:
-    """Return an answer: each field from `more`, or from the first source that has an attribute of that name.
+    """Build a struct, taking each field from `overrides` or from the first source with an attribute of that name.
 
-    Times become text. An empty value leaves a field at its default: msgspec can omit only that.
+    Datetimes become RFC 3339 text. An empty value leaves a field at its default, because msgspec can only omit
+    defaults.
     """
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for field in _fields(shape):
-        has = (getattr(one, field.name) for one in sources if hasattr(one, field.name))
-        for value in (more[field.name],) if field.name in more else islice(has, 1):
-            if value or field.required:
-                found[field.name] = rfc3339(value) if isinstance(value, datetime) else value
-    return shape(**found)
+        if field.name in more:
+            value = more[field.name]
+        else:
+            source_values = (getattr(source, field.name) for source in sources if hasattr(source, field.name))
+            value = next(source_values, _MISSING)
+        if value is not _MISSING and (value or field.required):
+            values[field.name] = rfc3339(value) if isinstance(value, datetime) else value
+    return shape(**values)
 
 
 def answer_list(values: Iterable[Any], before: bytes = b"", after: bytes = b"") -> Response:
-    """Return a JSON response with a list, and text around it. A long one is encoded while it is sent."""
+    """Return a response with a JSON list between `prefix` and `suffix`. A long list is encoded while it is sent."""
     return answer_lines(((encode(value),) for value in values), before, after)
 
 
 def answer_lines(lines: Iterable[Line], before: bytes = b"", after: bytes = b"") -> Response:
-    """Return a JSON response with a list of encoded values, each made when it is needed, and text around it."""
+    """Return a response with a JSON list of lazily encoded values between `prefix` and `suffix`."""
     return in_parts(chain((before,), join(lines), (after,)), _NOT_STORED, _JSON)
 
 
@@ -53,30 +58,30 @@ def answer(value: Any, status: int = 200) -> Response:
 
 
 def in_parts(texts: Iterable[bytes], headers: Mapping[str, str], content_type: str) -> Response:
-    """Return a response with these texts. A long one is sent while they are made, so it holds up nobody."""
-    parts = _parts(texts)
-    first = next(parts)
-    if len(first) < _PART:
-        return Response(first, headers=dict(headers), content_type=content_type)
-    body = stream_with_context(_each)(chain((first,), parts))
+    """Return a response made of these pieces. A long response is streamed, so that it blocks no other request."""
+    chunks = _parts(texts)
+    first_chunk = next(chunks)
+    if len(first_chunk) < _PART:
+        return Response(first_chunk, headers=dict(headers), content_type=content_type)
+    body = stream_with_context(_each)(chain((first_chunk,), chunks))
     response = Response(body, headers=dict(headers), content_type=content_type)
     response.timeout = TRANSFER
     return response
 
 
 def _parts(texts: Iterable[bytes]) -> Iterator[bytes]:
-    few = list[bytes]()
+    pending = list[bytes]()
     size = 0
-    for text in texts:
-        few.append(text)
-        size += len(text)
+    for piece in texts:
+        pending.append(piece)
+        size += len(piece)
         if size >= _PART:
-            yield b"".join(few)
-            few = []
+            yield b"".join(pending)
+            pending = []
             size = 0
-    yield b"".join(few)
+    yield b"".join(pending)
 
 
 async def _each(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
-    for part in parts:
-        yield part
+    for chunk in parts:
+        yield chunk

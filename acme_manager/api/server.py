@@ -41,23 +41,23 @@ from acme_manager.util.systemd import how_to_apply
 
 _log = structlog.get_logger(__name__)
 
-_LONGEST = 4096  # bytes that are looked at; proxies send less, and in one go
+_LONGEST = 4096  # proxies send a shorter header, in one piece
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
-_HANDSHAKE = b"\x16"  # the type of a TLS client's first record (RFC 8446 section 5.1); no method of HTTP begins with it
+_HANDSHAKE = b"\x16"  # the type of a client's first record (RFC 8446 section 5.1); no HTTP method begins with it
 _NO_TLS = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n"
 _NOT_YET = bytes.fromhex("15 0303 0002 02 50")  # a fatal alert: internal_error (RFC 8446 section 6)
-_SELDOM = 60.0  # seconds between two log lines about the same
+_SELDOM = 60.0
 
 
 class Seldom:
-    """Says when to log what may happen all the time: once a minute."""
+    """Limits a frequent log message to once a minute."""
 
     _next = 0.0
 
     def due(self) -> bool:
-        """Return whether to log it."""
+        """Return whether to log the message now. If so, suppress the message for the next minute."""
         now = time.monotonic()
         if now < self._next:
             return False
@@ -67,27 +67,27 @@ class Seldom:
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class Listener:
-    """A port, and what is served there.
+    """Serves the connections of one port: PROXY headers, tls-alpn-01, TLS and plain HTTP.
 
-    `context` returns what connections with TLS use, or None if there is no TLS or no certificate yet. Without it, the
-    port only shows CAs the certificates that prove names (tls-alpn-01).
+    `get_ssl_context` returns None if TLS is off or there is no certificate yet. A port without `get_ssl_context` only
+    answers tls-alpn-01 validations.
     """
 
     shared: Context
     config: Config
     app: ASGIFramework | None = None
     context: Callable[[], Awaitable[ssl.SSLContext | None]] | None = None
-    admits_plain: Callable[[], bool] = lambda: False  # whether requests without TLS are served
+    admits_plain: Callable[[], bool] = lambda: False
     validation: Certificates | None = None
-    proxies: tuple[Network, ...] = ()  # whose word about their clients counts
+    proxies: tuple[Network, ...] = ()  # may send PROXY headers
     _unintroduced: Seldom = attrs.field(factory=Seldom, init=False)
     _unknown: Seldom = attrs.field(factory=Seldom, init=False)
     _refused: Seldom = attrs.field(factory=Seldom, init=False)
 
     async def serve(self, stream: trio.SocketStream) -> None:
         """Serve a connection, which the caller closes. Never raises."""
-        with self.shared.counted() as beyond:
-            if beyond > self.shared.capacity.spare:
+        with self.shared.counted() as excess:
+            if excess > self.shared.capacity.spare:
                 if self._refused.due():
                     _log.warning(
                         "new connections are refused because this node has reached its connection limit (shown as "
@@ -96,22 +96,22 @@ class Listener:
                         most=self.shared.capacity.connections,
                     )
                 return
-            first = await self._first_byte(stream)
-            if first == _HANDSHAKE:
-                await self._serve_tls(stream, crowded=beyond > 0)
-            elif first:
-                await self._run(stream, None, crowded=beyond > 0)
+            first_byte = await self._first_byte(stream)
+            if first_byte == _HANDSHAKE:
+                await self._serve_tls(stream, crowded=excess > 0)
+            elif first_byte:
+                await self._run(stream, None, crowded=excess > 0)
 
     async def _first_byte(self, stream: trio.SocketStream) -> bytes:
-        """Return what a client begins with, after what a proxy says about it. Empty if there is nobody to serve."""
-        first = await self.shared.first_byte(stream)
-        if first not in BEGINNINGS:
-            return first
-        with suppress(OSError):  # the client has gone
-            header = read_header(await stream.socket.recv(_LONGEST, MSG_PEEK))  # which stays to be read
+        """Consume any PROXY header and return the client's first byte. Empty if the connection is not to be served."""
+        first_byte = await self.shared.first_byte(stream)
+        if first_byte not in BEGINNINGS:
+            return first_byte
+        with suppress(OSError):  # the client has disconnected
+            header = read_header(await stream.socket.recv(_LONGEST, MSG_PEEK))
             address = stream.socket.getpeername()[0]
             if header is None:
-                return first
+                return first_byte
             if any(ipaddress.ip_address(address) in network for network in self.proxies):
                 await introduce(stream, header)
                 return await self.shared.first_byte(stream)
@@ -125,21 +125,22 @@ class Listener:
         return b""
 
     async def _serve_tls(self, stream: trio.SocketStream, *, crowded: bool) -> None:
-        replayed: Any = stream
+        client_stream: Any = stream
         if self.validation is not None:
-            begun = None
+            peeked = None
             with trio.move_on_after(self.shared.limits.header), suppress(trio.BrokenResourceError):
-                begun = await read_hello(stream)
-            if begun is None:
+                peeked = await read_hello(stream)
+            if peeked is None:
                 return
-            hello, replayed = begun
+            hello, client_stream = peeked
             if is_validation(hello):
-                await show_certificate(hello, replayed, self.validation)
+                await show_certificate(hello, client_stream, self.validation)
                 return
         if self.context is None:
             return
-        if (context := await self.context()) is not None:
-            await self._run(replayed, context, crowded=crowded)
+        context = await self.context()
+        if context is not None:
+            await self._run(client_stream, context, crowded=crowded)
             return
         if self._unknown.due():
             _log.info(
@@ -148,8 +149,10 @@ class Listener:
                 client=_address(stream),
             )
         with trio.move_on_after(self.shared.limits.header), suppress(trio.BrokenResourceError):
-            await replayed.receive_some(_LONGEST)  # a close with something unread would overtake the answer
-            await replayed.send_all(_NO_TLS if self.admits_plain() else _NOT_YET)  # so that the client knows why
+            await client_stream.receive_some(
+                _LONGEST
+            )  # closing with unread data would reset the connection before the reply
+            await client_stream.send_all(_NO_TLS if self.admits_plain() else _NOT_YET)  # so that the client knows why
 
     async def _run(self, stream: trio.SocketStream | Replayed, tls: ssl.SSLContext | None, *, crowded: bool) -> None:
         if self.app is not None:
@@ -157,21 +160,23 @@ class Listener:
             await Connection(app, self.config, self.shared, stream).run(tls)
 
     def _marking(self, app: ASGIFramework, *, plain: bool, crowded: bool) -> ASGIFramework:
-        """Return an application that is told what is wrong with the connection of a request.
+        """Wrap the application so that a request's scope shows if its connection lacks required TLS or is over
+        capacity.
 
-        Each request is looked at, since a connection may outlast the time in which TLS and plain HTTP are served.
+        The TLS requirement is checked for each request, because a connection may outlast the period in which plain HTTP
+        is allowed.
         """
         if not plain and not crowded:
             return app
 
-        async def marking(scope: Any, receive: Any, send: Any) -> None:
+        async def app_with_extensions(scope: Any, receive: Any, send: Any) -> None:
             marks = {NO_ROOM: crowded, NEEDS_TLS: plain and not self.admits_plain()}
-            wrong: dict[str, Any] = {mark: {} for mark, applies in marks.items() if applies}
-            if wrong:
-                scope = {**scope, "extensions": {**scope.get("extensions", {}), **wrong}}
+            extensions: dict[str, Any] = {mark: {} for mark, applies in marks.items() if applies}
+            if extensions:
+                scope = {**scope, "extensions": {**scope.get("extensions", {}), **extensions}}
             await app(scope, receive, send)
 
-        return marking
+        return app_with_extensions
 
 
 def _address(stream: trio.SocketStream) -> str:
@@ -181,9 +186,9 @@ def _address(stream: trio.SocketStream) -> str:
 
 
 class Door(msgspec.Struct, frozen=True, kw_only=True):
-    """A further listener with TLS, for a part of the application. Without a context, it closes connections."""
+    """An additional TLS listener for a part of the application. Closes connections while it has no SSL context."""
 
-    setting: str  # what says where it listens
+    setting: str  # the name of the setting for `address`
     address: str
     app: ASGIFramework
     context: Callable[[], Awaitable[ssl.SSLContext | None]]
@@ -193,11 +198,11 @@ _TLS_ALPN = "-server.tls-alpn-address"
 _PROXIES = "-server.proxy-protocol-from"
 _MAX_HEAD = 32 * 1024
 _BACKLOG = 1024
-_PROXIES_KEEP = 650.0  # seconds for which some keep connections that they don't use: Google Cloud's 600, others less
+_PROXIES_KEEP = 650.0  # proxies keep idle connections for up to 600 s (Google Cloud)
 
 
 class _Full(logging.Filter):
-    """Passes one a minute of the errors that Trio logs ten times a second, and says what they mean."""
+    """Limits Trio's accept errors from ten a second to one a minute, and explains them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -229,46 +234,53 @@ async def serve(
     more: Sequence[Door] = (),
     task_status: trio.TaskStatus[Sequence[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve until `stopping` is set, then finish requests in progress, for at most `limits.drain` seconds.
+    """Serve until `stopping` is set, then finish requests in progress, for at most `timeouts.drain` seconds.
 
-    `validation` returns the certificates that prove names to CAs (tls-alpn-01), on listeners with TLS; `more` are
-    listeners beside that of the API. Reports the URLs of the API. Raises ConfigInvalid if it can't listen there.
+    `find_challenge_certificate` supplies the tls-alpn-01 certificates for listeners with TLS. Reports the URLs of the
+    API through `task_status`. Raises ConfigInvalid if listening on an address fails.
     """
     logging.getLogger("trio.serve_listeners").addFilter(_full)
-    context = Context(limits or limits_of(flags))
+    shared_state = Context(limits or limits_of(flags))
     proxies = _networks(_PROXIES, flags.proxy_protocol_from)
-    listener = partial(Listener, shared=context, config=_hypercorn_config(), proxies=proxies)
+    make_handler = partial(Listener, shared=shared_state, config=_hypercorn_config(), proxies=proxies)
 
-    async def present() -> ssl.SSLContext | None:
+    async def get_ssl_context() -> ssl.SSLContext | None:
         return tls.server
 
-    api = listener(app=app, context=present, admits_plain=lambda: tls.admits_plain, validation=validation)
-    listeners = await _listen(LISTEN_ADDRESS, flags.listen_address)
-    doors = [(api, listeners)]
+    api_handler = make_handler(
+        app=app, context=get_ssl_context, admits_plain=lambda: tls.admits_plain, validation=validation
+    )
+    api_sockets = await _listen(LISTEN_ADDRESS, flags.listen_address)
+    ports = [(api_handler, api_sockets)]
     if flags.tls_alpn_address:
-        doors.append((listener(validation=validation), await _listen(_TLS_ALPN, flags.tls_alpn_address)))
-    doors += [(listener(app=one.app, context=one.context), await _listen(one.setting, one.address)) for one in more]
+        ports.append((make_handler(validation=validation), await _listen(_TLS_ALPN, flags.tls_alpn_address)))
+    ports += [
+        (make_handler(app=extra.app, context=extra.context), await _listen(extra.setting, extra.address))
+        for extra in more
+    ]
     scheme = "https" if tls.server else "http"
-    urls = [f"{scheme}://{join_host_port(*one.socket.getsockname()[:2])}" for one in listeners]
+    urls = [f"{scheme}://{join_host_port(*listener.socket.getsockname()[:2])}" for listener in api_sockets]
     with lone_error():
         async with trio.open_nursery() as connections:
             async with trio.open_nursery() as accepting:
-                for one, sockets in doors:
-                    accept = partial(trio.serve_listeners, one.serve, sockets, handler_nursery=connections)
+                for handler, sockets in ports:
+                    accept = partial(trio.serve_listeners, handler.serve, sockets, handler_nursery=connections)
                     accepting.start_soon(accept)
                 task_status.started(urls)
                 await stopping.wait()
                 accepting.cancel_scope.cancel(reason="the server stops")
-            connections.cancel_scope.deadline = await context.stop()
+            connections.cancel_scope.deadline = await shared_state.stop()
 
 
 def limits_of(flags: Flags) -> ConnectionTimeouts:
-    """Return the limits that the flags set; 0 means no limit. As in Go, the read timeout also makes idle time longer.
+    """Return the timeouts that the flags set; 0 means no limit. As in Go, the read timeout extends the idle timeout.
 
-    A proxy must be the one who closes a connection that both keep, or its next request may come too late.
+    The proxy must be the side that closes an idle connection, or its next request may race with the close.
     """
-    read = float(flags.http_read_timeout) or inf
-    return ConnectionTimeouts(header=float(flags.http_read_header_timeout) or read, idle=max(read, _PROXIES_KEEP))
+    read_timeout = float(flags.http_read_timeout) or inf
+    return ConnectionTimeouts(
+        header=float(flags.http_read_header_timeout) or read_timeout, idle=max(read_timeout, _PROXIES_KEEP)
+    )
 
 
 def _hypercorn_config() -> Config:
@@ -285,7 +297,7 @@ def _hypercorn_config() -> Config:
 
 def _networks(flag: str, text: str) -> tuple[Network, ...]:
     try:
-        return tuple(ip_network(one.strip(), strict=False) for one in text.split(",") if one.strip())
+        return tuple(ip_network(network.strip(), strict=False) for network in text.split(",") if network.strip())
     except ValueError as error:
         raise wrong_flag(flag, str(error)) from None
 
@@ -302,29 +314,30 @@ async def _listen(flag: str, address: str) -> list[trio.SocketListener]:
 
 
 def ring_settings(config: Configuration, flags: Flags) -> RingSettings:
-    """Return the settings of this node's part of the ring.
+    """Return this node's gossip settings.
 
-    Raises ConfigInvalid for whatever on the command line keeps a server from starting: `-config-check` calls this, too.
+    Raises ConfigInvalid for any flag that prevents a server from starting, so `-config-check` also calls this function.
     """
     _networks(_PROXIES, flags.proxy_protocol_from)
     for flag, address in ((LISTEN_ADDRESS, flags.listen_address), (_TLS_ALPN, flags.tls_alpn_address or ":0")):
         parse_address(address, flag)
-    if ignored := without_effect(flags.ring_memberlist):
+    ignored = without_effect(flags.ring_memberlist)
+    if ignored:
         _log.warning(
             "these flags are accepted for compatibility but have no effect; you can remove them",
             flags=", ".join(ignored),
         )
     settings = RingSettings.from_flags(flags, api_url="", keyring=keyring(config))
-    secure = config.tls.with_flags(flags).is_on
-    url = advertised_url(flags, settings.address.host, clustered=bool(settings.seeds), secure=secure)
+    uses_tls = config.tls.with_flags(flags).is_on
+    url = advertised_url(flags, settings.address.host, clustered=bool(settings.seeds), secure=uses_tls)
     return attrs.evolve(settings, api_url=url, api_url_given=bool(flags.advertise_url))
 
 
 def advertised_url(flags: Flags, ring_host: str, *, clustered: bool, secure: bool) -> str:
-    """Return the URL from the flags; empty if the port is unknown until it is bound: such a node can only run alone.
+    """Return the URL at which other nodes reach this node's API.
 
-    `ring_host` is the address at which others reach this node's part of the ring, `secure` whether the API has TLS.
-    Raises ConfigInvalid, also if the URL could not work in a cluster.
+    The URL is empty if the port is unknown until it is bound; such a node can only run alone. `ring_host` is this
+    node's gossip address. Raises ConfigInvalid, also if the URL could not work in a cluster.
     """
     if flags.advertise_url:
         return _checked(flags.advertise_url)

@@ -1,4 +1,4 @@
-"""Routes about how things are: health, forecast, metrics, plugins, workers, and the API document with its viewer."""
+"""Status routes: health, forecast, metrics, plugins, workers, and the OpenAPI document with Swagger UI."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from acme_manager.services.limits.budgets import report
 
 routes = Blueprint("system", __name__)
 
-_READY_WITHIN = 0.7  # seconds: by default, Kubernetes waits for one, HAProxy for two
+_READY_WITHIN = 0.7  # by default, Kubernetes waits 1 s and HAProxy 2 s
 _PACKING = trio.CapacityLimiter(1)
 _GZIP = 16 + zlib.MAX_WBITS  # with the header and trailer of gzip
 plugin_routes = Blueprint("plugins", __name__)
@@ -187,11 +187,11 @@ async def ready() -> Response:
 
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed.
     """
-    report = await services().health.report()
-    others = await services().health.others(_READY_WITHIN)
-    works = not any(report.values())
-    parts = {part: wrong or "ok" for part, wrong in {**report, **others}.items()}
-    return answer(ReadyAnswer(ready=works, parts=parts), 200 if works else 503)
+    required_checks = await services().health.report()
+    optional_checks = await services().health.others(_READY_WITHIN)
+    is_ready = not any(required_checks.values())
+    parts = {part: error or "ok" for part, error in {**required_checks, **optional_checks}.items()}
+    return answer(ReadyAnswer(ready=is_ready, parts=parts), 200 if is_ready else 503)
 
 
 @routes.get("/.well-known/acme-challenge", defaults={"token": ""})
@@ -217,26 +217,26 @@ async def metrics() -> Response:
     get their own time series. Totals by issuer and owner always cover all certificates.
     """
     headers = current_request().headers
-    chosen = current_request().args.get("certificates", "all")
-    if chosen not in {"all", "due"}:
+    selection = current_request().args.get("certificates", "all")
+    if selection not in {"all", "due"}:
         raise InvalidRequest("the query parameter 'certificates' must be 'all' or 'due'", "certificates")
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
-    end = b"# EOF\n" if openmetrics else b""
+    eof_marker = b"# EOF\n" if openmetrics else b""
     certificates = await services().certificate_metrics.render(
-        openmetrics=openmetrics, due=chosen == "due", forecast=services().forecasts.make
+        openmetrics=openmetrics, due=selection == "due", forecast=services().forecasts.make
     )
-    parts = (encoder(services().registry).removesuffix(end), *certificates, end)
+    parts = (encoder(services().registry).removesuffix(eof_marker), *certificates, eof_marker)
     if "gzip" not in headers.get("Accept-Encoding", ""):
         return in_parts(parts, {}, content_type)
-    # With many certificates this is megabytes, and compresses to a fiftieth.
-    packed = await trio.to_thread.run_sync(_pack, parts, limiter=_PACKING)
-    return Response(packed, content_type=content_type, headers={"Content-Encoding": "gzip"})
+    # With many certificates, the response has megabytes and compresses to a fiftieth.
+    compressed = await trio.to_thread.run_sync(_pack, parts, limiter=_PACKING)
+    return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
 
 
 def _pack(parts: Iterable[bytes]) -> bytes:
-    packer = zlib.compressobj(level=1, wbits=_GZIP)
-    return b"".join((*map(packer.compress, parts), packer.flush()))
+    compressor = zlib.compressobj(level=1, wbits=_GZIP)
+    return b"".join((*map(compressor.compress, parts), compressor.flush()))
 
 
 @routes.get("/problems")
@@ -255,7 +255,9 @@ async def problem(slug: str) -> Response:
 
     The `type` field of an error response (RFC 9457) links to this route.
     """
-    kind = next((one for one in ALL_KINDS if one.slug == slug), None) or abort(404)
+    kind = next((candidate for candidate in ALL_KINDS if candidate.slug == slug), None)
+    if kind is None:
+        abort(404)
     return _text(f"{kind.title} ({kind.status})\n\n{kind.explanation}\n")
 
 
@@ -276,7 +278,7 @@ async def plugins() -> Response:
 
 def _answer(facts: PluginFacts) -> PluginAnswer:
     plugin = facts.plugin
-    last = facts.last_run
+    last_run = facts.last_run
     return filled(
         PluginAnswer,
         plugin,
@@ -284,7 +286,7 @@ def _answer(facts: PluginFacts) -> PluginAnswer:
         verified=bool(plugin.checksum),
         variables=sorted(plugin.env),
         summary=facts.description.summary if facts.description else "",
-        last_run=last and filled(PluginRunAnswer, last, seconds=round(last.seconds, 3)),
+        last_run=last_run and filled(PluginRunAnswer, last_run, seconds=round(last_run.seconds, 3)),
     )
 
 
@@ -296,13 +298,13 @@ async def list_workers() -> Response:
     Returns the workers that run only on the leader, and the workers of the node that answers.
     """
     now = services().clock.now()
-    return answer([filled(WorkerAnswer, one, late=one.late(now)) for one in services().worker_runs.all()])
+    return answer([filled(WorkerAnswer, run, late=run.late(now)) for run in services().worker_runs.all()])
 
 
 @swagger_routes.get("", defaults={"folder": "swagger/"})
 @swagger_routes.get("/", defaults={"folder": ""})
 async def start(folder: str) -> Response:
-    """Redirect to the page. The address is relative, so that it works below any path prefix."""
+    """Redirect to the Swagger UI. The URL is relative, so that it works under any path prefix."""
     return Response(b"", 302, headers={"Location": f"{folder}index.html"})
 
 
@@ -315,9 +317,9 @@ async def page() -> Response:
 @swagger_routes.get("/doc.json")
 async def openapi() -> Response:
     """Return the OpenAPI document."""
-    # Without `servers`, the routes are those of the host. Not all programs resolve an address in it.
-    below = current_request().may_be_below_path(services().settings.config.ui.external_url)
-    return answer(document(current_app) | ({"servers": [{"url": ".."}]} if below else {}))
+    # Without `servers`, routes are relative to the host. Not all clients resolve a relative URL in `servers`.
+    may_have_prefix = current_request().may_be_below_path(services().settings.config.ui.external_url)
+    return answer(document(current_app) | ({"servers": [{"url": ".."}]} if may_have_prefix else {}))
 
 
 @swagger_routes.get("/<file>")
@@ -341,21 +343,23 @@ async def read_forecast() -> Response:
     omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
     can see.
     """
-    known = services()
+    node_services = services()
     caller = require_caller()
-    all = caller is None
-    forecast = await known.forecasts.of(caller.read_access if caller else EVERYTHING)
-    found = ForecastAnswer(unseen=forecast.unseen)
-    if (first := forecast.first) is not None:
-        why = await known.forecasts.why(first, troubles(known.surroundings, report(known.budgets), all=all, admin=all))
-        id = msgspec.structs.asdict(CertificateId.from_key(first.certificate)) if first.certificate else {}
-        found = msgspec.structs.replace(
-            found,
-            until=rfc3339(datetime.fromtimestamp(first.at, UTC)),
-            certificate={name: text for name, text in id.items() if text},
-            crl_issuer=first.crl_issuer,
-            host=first.host,
-            reason=why.title,
-            advice=why.detail,
+    is_admin = caller is None
+    forecast = await node_services.forecasts.of(caller.read_access if caller else EVERYTHING)
+    body = ForecastAnswer(unseen=forecast.unseen)
+    outage = forecast.first
+    if outage is not None:
+        alerts = troubles(node_services.surroundings, report(node_services.budgets), all=is_admin, admin=is_admin)
+        explanation = await node_services.forecasts.why(outage, alerts)
+        id_fields = msgspec.structs.asdict(CertificateId.from_key(outage.certificate)) if outage.certificate else {}
+        body = msgspec.structs.replace(
+            body,
+            until=rfc3339(datetime.fromtimestamp(outage.at, UTC)),
+            certificate={name: text for name, text in id_fields.items() if text},
+            crl_issuer=outage.crl_issuer,
+            host=outage.host,
+            reason=explanation.title,
+            advice=explanation.detail,
         )
-    return answer(found)
+    return answer(body)

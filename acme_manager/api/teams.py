@@ -32,7 +32,7 @@ NEW_NAMES: Mapping[str, str] = {
 """The API's names for fields of `Team`. The old names stay in storage, and keep working in the API."""
 
 LIMITS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "max_token_days", "guards"})
-"""The fields that PUT keeps if they are left out, because somebody would gain rights if they were emptied."""
+"""The fields that PUT keeps if they are omitted, because emptying them would grant rights."""
 
 
 class TeamAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,11 +96,11 @@ async def change_team(owner: str) -> Response:
     `approved_names` and `contact` are cleared if they are omitted.
     """
     params = await read_body(TeamParams, strict=True)
-    sent = await sent_fields()
+    sent_names = await sent_fields()
     try:
-        await change(owner, lambda current: _updated(current, params, sent))
+        await change(owner, lambda current: _updated(current, params, sent_names))
     except InvalidRequest as error:
-        raise_if_any([_with_sent_name(complaint, sent) for complaint in error.complaints])
+        raise_if_any([_with_sent_name(complaint, sent_names) for complaint in error.complaints])
         raise
     return Response(b"", 204)
 
@@ -124,7 +124,7 @@ async def remove_team(owner: str) -> Response:
 
 
 async def change(owner: str, update: Callable[[Team], Team]) -> None:
-    """Create or change a team, and describe the change in the audit log. Raises what `Teams.change` raises."""
+    """Create or change a team, and describe the change in the audit log. Raises the team service's errors."""
     request = current_request()
     request.audited = owner
 
@@ -138,7 +138,7 @@ async def change(owner: str, update: Callable[[Team], Team]) -> None:
 
 
 async def delete(owner: str, *, revoke_tokens: bool) -> None:
-    """Delete a team, with an audit entry for each revoked token. Raises what `TeamDeletion.delete` raises."""
+    """Delete a team, with an audit entry for each revoked token. Raises the errors of `TeamDeletion`."""
     request = current_request()
     request.audited = owner
     request.note_change(difference(None, _audit_facts(services().teams.get(owner))) or "nothing")
@@ -157,7 +157,7 @@ async def delete(owner: str, *, revoke_tokens: bool) -> None:
 
 
 def team_answer(owner: str, team: Team) -> dict[str, Any]:
-    """Return a team in the form of `TeamAnswer`."""
+    """Return a team in the form of `TeamResponse`."""
     settings = msgspec.to_builtins(team)
     return {
         "owner": owner,
@@ -172,21 +172,21 @@ def _updated(current: Team, params: TeamParams, sent: Collection[str]) -> Team:
     """Return the team that a PUT asks for. Raises InvalidRequest if the two names of a field contradict each other."""
     values = {}
     for field in attrs.fields_dict(Team):
-        present = getattr(current, field)
-        offered = {getattr(params, name) for name in (field, NEW_NAMES.get(field)) if name and name in sent}
-        if len(offered) > 1:
+        current_value = getattr(current, field)
+        sent_values = {getattr(params, name) for name in (field, NEW_NAMES.get(field)) if name and name in sent}
+        if len(sent_values) > 1:
             # A program that edits the response of GET sends both names, but has changed only one of them.
-            offered.discard(present)
-        if len(offered) > 1:
+            sent_values.discard(current_value)
+        if len(sent_values) > 1:
             raise InvalidRequest(
                 f"'{NEW_NAMES[field]}' and its deprecated alias '{field}' have different values: send only one of the "
                 "two fields",
                 NEW_NAMES[field],
             )
-        if offered:
-            values[field] = offered.pop()
+        if sent_values:
+            values[field] = sent_values.pop()
         elif field in LIMITS:
-            values[field] = present
+            values[field] = current_value
     return Team(**values)
 
 
@@ -199,7 +199,7 @@ def _with_sent_name(complaint: Complaint, sent: Collection[str]) -> Complaint:
 
 
 def _audit_facts(team: Team) -> Mapping[str, Any]:
-    facts = {}
+    fields = {}
     for field, value in attrs.asdict(team).items():
-        facts[NEW_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
-    return facts
+        fields[NEW_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
+    return fields

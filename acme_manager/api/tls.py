@@ -1,4 +1,4 @@
-"""TLS as set by the flags and the configuration: for our server, and for our requests to other nodes."""
+"""Builds the TLS contexts for the server and for requests to other nodes, from the flags and the configuration."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from acme_manager.util.files import state_of_files
 
 _log = structlog.get_logger(__name__)
 
-_GLANCE = 10.0  # seconds between two looks at the files and the clock
-_KEPT = 4  # contexts for other nodes: one is in use, and a few more while certificates or the leader change
+_GLANCE = 10.0  # between checks of the files and the clock
+_KEPT = 4  # one is in use, and a few more while certificates or the leader change
 
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for
 _FLAGS: Mapping[str, str] = {
@@ -43,9 +43,9 @@ _FLAGS: Mapping[str, str] = {
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class _Made:
-    """Everything that is made from the same files and settings."""
+    """The TLS context and certificates that were built from one version of the files and settings."""
 
-    state: tuple[object, ...]  # see `Tls._state`
+    state: tuple[object, ...]  # see `ServerTlsManager._compute_reload_key`
     own: Credentials
     identity: ServerIdentity | None
     server: ssl.SSLContext | None
@@ -54,43 +54,50 @@ class _Made:
 
 
 class Tls(Reconfigurable):
-    """What new connections use. It is made again, as a whole, whenever a file or a setting changes."""
+    """Holds the TLS contexts for new connections, and rebuilds them all whenever a file or a setting changes."""
 
-    server: ssl.SSLContext | None  # None: without TLS. It may appear or change while the server runs
-    admits_plain: bool  # whether requests without TLS are served, too. It may change like the context
-    certificate: bytes  # what the server shows, or the CA of that, in DER; empty without TLS
-    refused: str  # why a server with the same settings, like another node, refuses our certificate as a client's
-    toward: Callable[[bytes], ssl.SSLContext]  # see `peer_context`
+    server: ssl.SSLContext | None  # None: no TLS. May appear or change while the server runs
+    admits_plain: bool  # may change while the server runs
+    certificate: bytes  # the server's certificate or its CA, in DER; empty without TLS
+    refused: str  # why a node with the same settings refuses this certificate as a client certificate
+    toward: Callable[[bytes], ssl.SSLContext]  # see `create_peer_ssl_context`
     identity: ServerIdentity | None  # None: the certificate is from a file, or there is none
 
     def __init__(
         self, flags: Flags, settings: TlsConfig | None = None, names: Sequence[str] = (), clock: Clock | None = None
     ) -> None:
-        """`names` are those of this host, for the certificate that the server makes. Raises ConfigInvalid."""
+        """Load the TLS state. `host_names` go into the self-issued certificate. Raises ConfigInvalid."""
         self._flags = flags
         self._names = names
         self._clock = clock or SystemClock()
         self._settings = settings or TlsConfig()
-        self._ordered = ""  # a chain from a CA, for the identity's key
+        self._ordered = ""  # from a CA, for the identity's key
         self._changed = Bell()
         self._use(self._make(self._settings))
 
     def _make(self, settings: TlsConfig) -> _Made:
-        own = of_files(self._flags, settings)
-        own.check()
-        if own.settings.is_on and not own.settings.cert_file:
-            return self._make_own(own, ServerIdentity(settings.secret))
+        credentials = of_files(self._flags, settings)
+        credentials.check()
+        if credentials.settings.is_on and not credentials.settings.cert_file:
+            return self._make_own(credentials, ServerIdentity(settings.secret))
         server = None
         certificate = b""
-        refused = ""
-        state = self._state(own)  # before the files are read: they may change meanwhile
-        if own.settings.is_on:
-            server = server_context(own)
-            certificate, refused = rehearse(server, own)
-        return _Made(state=state, own=own, identity=None, server=server, certificate=certificate, refused=refused)
+        client_auth_error = ""
+        reload_key = self._state(credentials)  # before the files are read: they may change meanwhile
+        if credentials.settings.is_on:
+            server = server_context(credentials)
+            certificate, client_auth_error = rehearse(server, credentials)
+        return _Made(
+            state=reload_key,
+            own=credentials,
+            identity=None,
+            server=server,
+            certificate=certificate,
+            refused=client_auth_error,
+        )
 
     def _make_own(self, own: Credentials, identity: ServerIdentity) -> _Made:
-        """Use a certificate that the server makes itself, and to clients that know its names, that of a CA."""
+        """Use a self-issued certificate, and the ordered certificate for clients that request one of its names."""
         authority = identity.authority
         now = self._clock.now()
         own = attrs.evolve(
@@ -98,12 +105,12 @@ class Tls(Reconfigurable):
             chain=identity.key + identity.chain((*own.settings.names, *self._names), now),
             authority=authority.public_bytes(Encoding.PEM).decode(),
         )
-        state = self._state(own)
+        reload_key = self._state(own)
         server = server_context(own)
         certificate = authority.public_bytes(Encoding.DER)
         if self._is_ordered(own.settings, identity):
             certificate += show_by_name(server, self._ordered, identity.key)
-        return _Made(state=state, own=own, identity=identity, server=server, certificate=certificate, refused="")
+        return _Made(state=reload_key, own=own, identity=identity, server=server, certificate=certificate, refused="")
 
     def _is_ordered(self, settings: TlsConfig, identity: ServerIdentity) -> bool:
         return settings.orders and bool(self._ordered) and identity.belongs_to(self._ordered)
@@ -114,11 +121,11 @@ class Tls(Reconfigurable):
         return self._made.own.settings.client_ca_file is not None
 
     def is_self_made(self, host: str) -> bool:
-        """Return whether browsers that ask for a host get the certificate that the server has made itself."""
+        """Return whether browsers that request this host get the server's self-issued certificate."""
         if self.identity is None:
             return False
-        ordered = self._is_ordered(self._made.own.settings, self.identity)
-        return not (ordered and covers(describe(self._ordered).names, host))
+        has_ordered_certificate = self._is_ordered(self._made.own.settings, self.identity)
+        return not (has_ordered_certificate and covers(describe(self._ordered).names, host))
 
     def _use(self, made: _Made) -> None:
         self._made = made
@@ -133,46 +140,46 @@ class Tls(Reconfigurable):
     @override
     @asynccontextmanager
     async def prepared(self, _old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
-        made = await trio.to_thread.run_sync(self._make, new.tls)
+        loaded = await trio.to_thread.run_sync(self._make, new.tls)
 
         def switch() -> None:
-            if made.identity and (self.identity is None or made.identity.pin != self.identity.pin):
+            if loaded.identity and (self.identity is None or loaded.identity.pin != self.identity.pin):
                 _log.info(
                     "the server's TLS key has changed. If a client pins the server's public key, give that client the "
                     "new pin from the field tls_key; other clients need no change",
-                    tls_key=made.identity.pin,
+                    tls_key=loaded.identity.pin,
                 )
             self._settings = new.tls
-            self._use(made)
+            self._use(loaded)
 
         yield switch
 
     def show(self, chain: str) -> None:
-        """From now on, show this certificate from a CA (PEM) to clients that ask for one of its names.
+        """Serve this certificate chain from a CA (PEM) to clients that request one of its names.
 
-        It has to be for the key of `identity`: otherwise nothing changes. Raises ValueError.
+        The certificate must be for the key of `identity`; otherwise nothing changes. Raises ValueError.
         """
         self._ordered = chain
         self._use(self._make(self._settings))
 
     async def follow(self, tell: Callable[[], None]) -> None:
-        """Make everything again whenever a file has changed, or our own certificate is due. Never returns.
+        """Reload whenever a file has changed or the self-issued certificate is due for renewal. Never returns.
 
-        `tell` is called at once, and after each change, also of the settings. As long as new files can't be used, the
-        previous ones stay in use.
+        `on_change` is called immediately and after each change, including changes of the settings. While new files are
+        unusable, the previous files stay in use.
         """
-        told = None
-        seen = self._made.state
+        notified_state = None
+        previous_key = self._made.state
         while True:
-            if told is not self._made:
-                told = self._made
+            if notified_state is not self._made:
+                notified_state = self._made
                 tell()
             with trio.move_on_after(_GLANCE):
                 await self._changed.wait()
-            present = self._state(self._made.own)
-            if present not in {seen, self._made.state}:
+            current_key = self._state(self._made.own)
+            if current_key not in {previous_key, self._made.state}:
                 self._renew()
-            seen = present
+            previous_key = current_key
 
     def _renew(self) -> None:
         try:
@@ -187,42 +194,48 @@ class Tls(Reconfigurable):
             _log.info("TLS certificate reloaded", file=str(self._made.own.settings.cert_file or ""), over=True)
 
     def _state(self, own: Credentials) -> tuple[object, ...]:
-        """Return what changes when a certificate has to be made or loaded again."""
+        """Return a value that changes whenever a certificate must be issued or loaded again."""
         return (*own.state, own.chain and period_of(self._clock.now()))
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Credentials:
-    """What the server shows, and whom it lets in. With a `chain` in PEM, that is used instead of the files."""
+    """The server's certificate and key, and the CAs of accepted clients. A `chain` in PEM replaces the files."""
 
-    settings: TlsConfig  # with what the flags say
+    settings: TlsConfig  # merged with the flags
     flags: Flags
-    chain: str = ""  # with its private key
-    authority: str = ""  # the CA of all nodes' certificates, if the server makes them itself
+    chain: str = ""  # includes the private key
+    authority: str = ""  # the CA of all nodes' certificates, if they are self-issued
 
     def name_of(self, key: str) -> str:
-        """Return the flag or the key that a setting comes from."""
+        """Return the name of the flag or configuration key that a setting comes from."""
         flags = self.flags
-        given = flags.tls_client_ca_file if key == "client_ca_file" else flags.tls_cert_file or flags.tls_key_file
-        return _FLAGS[key] if given else f"tls.{key}"
+        if key == "client_ca_file":
+            is_from_flag = bool(flags.tls_client_ca_file)
+        else:
+            is_from_flag = bool(flags.tls_cert_file or flags.tls_key_file)
+        return _FLAGS[key] if is_from_flag else f"tls.{key}"
 
     @property
     def state(self) -> tuple[object, ...]:
-        """What changes with the files."""
+        """A value that changes whenever the certificate, key or client CA file changes."""
         return state_of_files(self.settings.cert_file, self.settings.key_file, self.settings.client_ca_file)
 
     def check(self) -> None:
-        """Raise ConfigInvalid if something is missing."""
-        one = self.settings
-        if bool(one.cert_file) != bool(one.key_file):
+        """Raise ConfigInvalid if a setting lacks another setting that it requires."""
+        settings = self.settings
+        if bool(settings.cert_file) != bool(settings.key_file):
             raise wrong_setting(self.name_of("cert_file"), f"must be set together with {self.name_of('key_file')}")
-        if one.client_ca_file and not one.is_on:
-            needed = f"{_FLAGS['cert_file']} and {_FLAGS['key_file']}"
-            where = self.name_of("client_ca_file")
-            raise wrong_setting(where, f"requires {needed}, or tls.secret" if where in _FLAGS.values() else NO_SECRET)
+        if settings.client_ca_file and not settings.is_on:
+            required_flags = f"{_FLAGS['cert_file']} and {_FLAGS['key_file']}"
+            source_name = self.name_of("client_ca_file")
+            raise wrong_setting(
+                source_name,
+                f"requires {required_flags}, or tls.secret" if source_name in _FLAGS.values() else NO_SECRET,
+            )
 
     def show(self, context: ssl.SSLContext) -> None:
-        """Have a context use the certificate. Raises ConfigInvalid."""
+        """Load the certificate and key into a context. Raises ConfigInvalid."""
         if self.chain:
             load_pem(context, self.chain)
             return
@@ -234,7 +247,7 @@ class Credentials:
             raise self._unusable("cert_file" if error.path == certificate else "key_file", error) from error
 
     def trust_clients(self, context: ssl.SSLContext) -> None:
-        """Have a context trust the CAs of clients, if there are any, and so also other nodes. Raises ConfigInvalid."""
+        """Make a context trust the client CAs, if configured, and with them the other nodes. Raises ConfigInvalid."""
         file = self.settings.client_ca_file
         if file is None:
             return
@@ -260,9 +273,9 @@ def new_server_context() -> ssl.SSLContext:
 
 
 def server_context(own: Credentials, *, demanding: bool = True) -> ssl.SSLContext:
-    """Return the server's context. If it is `demanding` and there is a client CA, only its clients are accepted.
+    """Return the server's context. Raises ConfigInvalid.
 
-    Raises ConfigInvalid.
+    With `verify_clients` and a client CA, only clients with a certificate from that CA are accepted.
     """
     context = new_server_context()
     own.show(context)
@@ -273,11 +286,11 @@ def server_context(own: Credentials, *, demanding: bool = True) -> ssl.SSLContex
 
 
 def peer_context(own: Credentials, certificate: bytes = b"") -> ssl.SSLContext:
-    """Return the context for requests to another node, which sees our certificate if we have one.
+    """Return the context for requests to another node. The context presents this node's certificate, if any.
 
-    With the other node's `certificate` (DER), or that of its CA, that is all it may show, whatever the names and dates
-    in it. Otherwise a CA must vouch for it: the client CA, which decides who may call the nodes, and so who the nodes
-    are; the system's CAs only if there is none. Raises ConfigInvalid.
+    `pinned_certificate` (DER) is the other node's certificate or its CA. If given, nothing else is trusted, and names
+    and dates are ignored. Otherwise the certificate must chain to the client CA, which decides who may call the nodes
+    and thus who the nodes are. The system's CAs are only used if there is no client CA. Raises ConfigInvalid.
     """
     context = alike(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -295,8 +308,11 @@ def peer_context(own: Credentials, certificate: bytes = b"") -> ssl.SSLContext:
 
 
 def rehearse(server: ssl.SSLContext, own: Credentials) -> tuple[bytes, str]:
-    """Call the server in memory, with its own certificate. Return what it shows, and why it refuses the client's."""
-    client = any_server()  # it is ourselves
+    """Connect to the server in memory, with its own certificate as the client certificate.
+
+    Return the certificate that the server presents, and the reason if the server refuses the client certificate.
+    """
+    client = any_server()  # the server is this process
     own.show(client)
     certificate = b""
     try:
@@ -304,7 +320,7 @@ def rehearse(server: ssl.SSLContext, own: Credentials) -> tuple[bytes, str]:
         shake_hands(server, client)
     except ssl.SSLCertVerificationError as error:
         return certificate, error.verify_message
-    except ssl.SSLError as error:  # clients of another kind may be served nevertheless
+    except ssl.SSLError as error:  # other kinds of clients may still be able to connect
         _log.warning(
             "the self-test of the server's TLS certificate failed; the certificate is used anyway, but some clients "
             "may not be able to connect. Check the certificate and key files",
@@ -314,43 +330,43 @@ def rehearse(server: ssl.SSLContext, own: Credentials) -> tuple[bytes, str]:
 
 
 def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, name: str | None = None) -> bytes:
-    """Return the certificate that the server shows. Raises SSLCertVerificationError if it refuses the client's."""
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    caller = client.wrap_bio(back, there, server_hostname=name)
-    callee = server.wrap_bio(there, back, server_side=True)
-    for side in (caller, callee, caller, callee, caller):
+    """Return the certificate that the server presents. Raises SSLCertVerificationError if it refuses the client."""
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client_side = client.wrap_bio(to_client, to_server, server_hostname=name)
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client_side, server_side, client_side, server_side, client_side):
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
-    return caller.getpeercert(binary_form=True) or b""
+    return client_side.getpeercert(binary_form=True) or b""
 
 
 def show_by_name(server: ssl.SSLContext, chain: str, key: str) -> bytes:
-    """Have a server show another certificate (PEM) to clients that ask for one of its names, and return it in DER.
+    """Make a server present another certificate (PEM) to clients that request one of its names; return it in DER.
 
-    A client that asks for none has only an address: it gets this one if there are addresses in it. Raises ValueError
-    and ssl.SSLError.
+    A client without SNI connects by IP address, and gets this certificate if it contains IP addresses. Raises
+    ValueError and ssl.SSLError.
     """
-    other = new_server_context()
+    sni_context = new_server_context()
     names = describe(chain).names
-    load_pem(other, key, chain)
+    load_pem(sni_context, key, chain)
 
-    def choose(connection: Any, asked: str | None, _: ssl.SSLContext) -> None:
-        if covers(names, asked):
-            connection.context = other
+    def select_context(connection: Any, server_name: str | None, _: ssl.SSLContext) -> None:
+        if covers(names, server_name):
+            connection.context = sni_context
 
-    server.sni_callback = choose
+    server.sni_callback = select_context
     return ssl.PEM_cert_to_DER_cert(split_chain(chain)[0])
 
 
 def covers(names: Collection[Identifier], asked: str | None) -> bool:
-    """Return whether one of the names is what a client asks for; None: an address."""
+    """Return whether one of the names matches a client's SNI. Without SNI (None), any IP address matches."""
     if asked is None:
-        return any(one.type is IdentifierType.IP for one in names)
-    exact = asked.lower()
-    return any(one.value == exact or (one.wildcard and one.base == exact.partition(".")[2]) for one in names)
+        return any(name.type is IdentifierType.IP for name in names)
+    host = asked.lower()
+    return any(name.value == host or (name.wildcard and name.base == host.partition(".")[2]) for name in names)
 
 
 def of_files(flags: Flags, settings: TlsConfig) -> Credentials:
-    """Return what the flags and the configuration say."""
+    """Return the credentials that the flags and the configuration specify."""
     return Credentials(settings=settings.with_flags(flags), flags=flags)

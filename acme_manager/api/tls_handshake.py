@@ -12,18 +12,19 @@ from typing_extensions import override
 
 from acme_manager.api.acme_tls import Replayed
 
-_AT_ONCE = 4  # steps of some milliseconds between two turns of everything else
+_AT_ONCE = 4  # each handshake step takes a few milliseconds
 
 
 class HandshakeFailed(Exception):
-    """The client was too slow, has gone, or refuses what the server offers."""
+    """The client was too slow, has disconnected, or refuses what the server offers."""
 
 
 class _Turns:
-    """Lets some of those who wait for a handshake go on in each round of the event loop, the newest first.
+    """Admits a few waiting handshakes in each iteration of the event loop, the newest first.
 
-    A handshake takes milliseconds, and clients give up after some seconds. If hundreds came at once and were served in
-    turn, each would give up just before it is served, and come again, for ever. Those who have gone cost nothing.
+    A handshake takes milliseconds, and clients give up after a few seconds. If hundreds arrived at once and were served
+    in order, each would time out just before its turn and reconnect, forever. Clients that have disconnected cost
+    nothing.
     """
 
     def __init__(self) -> None:
@@ -31,7 +32,7 @@ class _Turns:
         self._waiting: list[trio.Event] = []
 
     async def take(self) -> None:
-        """Return when it is the caller's turn."""
+        """Wait until the caller may perform a handshake step."""
         if self._free:
             self._free -= 1
         else:
@@ -61,21 +62,23 @@ _turns = _Turns()
 
 
 class _Greeting(Replayed):
-    """A connection whose client has some seconds for each of its messages. Whatever waits for us is not counted."""
+    """A stream that limits the client's time for each handshake message. Delays caused by the server don't count."""
 
     def __init__(self, stream: Any, limit: float) -> None:
         super().__init__(stream, b"")
-        self._limit = self._left = limit
-        self.done = self._greeted = False
+        self._limit = limit
+        self._left = limit
+        self.done = False
+        self._greeted = False
 
     @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         if self.done:
             return await super().receive_some(max_bytes)
-        began = trio.current_time()
+        started_at = trio.current_time()
         with trio.fail_after(max(self._left, 0.0)):
-            data = await super().receive_some(max_bytes)  # what is there is received, however late we look
-        self._left -= trio.current_time() - began
+            data = await super().receive_some(max_bytes)  # data that has arrived is received even after the deadline
+        self._left -= trio.current_time() - started_at
         await _turns.take()
         if not self._greeted and await self._has_gone():
             raise trio.BrokenResourceError("the client closed the connection before the server responded")
@@ -95,7 +98,7 @@ class _Greeting(Replayed):
 
 
 class _Outspoken:
-    """A context that keeps hold of what OpenSSL has to say: Trio drops the alert that tells a client what is wrong."""
+    """An SSL context wrapper that keeps OpenSSL's output, because Trio drops the alert that explains a failure."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._context = context
@@ -107,18 +110,20 @@ class _Outspoken:
 
 
 async def secured(stream: Any, context: ssl.SSLContext, limit: float) -> trio.SSLStream[Any]:
-    """Return a connection with TLS; its client has `limit` seconds for each message. Raises HandshakeFailed."""
-    greeting = _Greeting(stream, limit)
-    outspoken = _Outspoken(context)
-    found: trio.SSLStream[Any] = trio.SSLStream(greeting, outspoken, server_side=True, https_compatible=True)  # type: ignore[arg-type]
+    """Return the stream with TLS. The client has `timeout` seconds for each message. Raises TlsHandshakeFailed."""
+    timed_stream = _Greeting(stream, limit)
+    capturing_context = _Outspoken(context)
+    tls_stream: trio.SSLStream[Any] = trio.SSLStream(
+        timed_stream, capturing_context, server_side=True, https_compatible=True
+    )  # type: ignore[arg-type]
     failure: Exception | None = None
     try:
-        await found.do_handshake()
+        await tls_stream.do_handshake()
     except (trio.BrokenResourceError, trio.TooSlowError) as error:
         failure = error
     if failure is not None:
         with trio.move_on_after(limit), suppress(trio.BrokenResourceError):
-            await stream.send_all(outspoken.unsent.read())
+            await stream.send_all(capturing_context.unsent.read())
         raise HandshakeFailed from failure
-    greeting.done = True
-    return found
+    timed_stream.done = True
+    return tls_stream

@@ -1,7 +1,8 @@
-"""What a node does about its TLS by itself: it orders a certificate from a CA, and notices where TLS is missing.
+"""Orders the API's TLS certificate from a CA, and detects where TLS is missing.
 
-The certificate is for the key that all nodes have (domain/server_identity.py), so storage has no private key for it.
-Each node keeps a copy beside what storage can't accept yet, to show it from its next start on, whatever storage does.
+The certificate is for the key that all nodes share (domain/server_identity.py), so storage has no private key for it.
+Each node keeps a local copy, in the folder for certificates that storage can't accept yet. The node serves the copy
+from its next start on, even if storage is down.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from acme_manager.util.files import read_text, replace_text
 _log = structlog.get_logger(__name__)
 
 _COPY = "api.tls.pem"
-_INTERVAL = 10.0  # seconds
+_INTERVAL = 10.0
 
 EXPOSED = "anyone on the network path can read tokens, API keys and private keys"
 REMEDY = "run 'acme-manager-server init -tls', or set tls.allow_plain_http if a proxy or VPN encrypts the traffic"
@@ -40,7 +41,7 @@ REMEDY = "run 'acme-manager-server init -tls', or set tls.allow_plain_http if a 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class TlsOrder:
-    """Requests the certificate as the settings want it, and has `tls` show it."""
+    """Defines the API's certificate according to the settings, and installs the issued certificate in `tls`."""
 
     tls: Tls
     settings: Settings
@@ -51,7 +52,7 @@ class TlsOrder:
         return folder and folder / _COPY
 
     def show_copy(self) -> None:
-        """Show the certificate that this node had before its start, if it fits."""
+        """Serve the certificate that this node had before its start, if the certificate matches the server's key."""
         if self._copy is None or not self._copy.exists():
             return
         try:
@@ -65,7 +66,7 @@ class TlsOrder:
             )
 
     def certificate(self, state: State, certificates: Certificates) -> OwnCertificate:
-        """Return what orders and follows it."""
+        """Return the object that orders the API's certificate and installs each new version."""
         return OwnCertificate(
             purpose="API",
             state=state,
@@ -80,10 +81,10 @@ class TlsOrder:
         identity = self.tls.identity
         if identity is None or not config.orders:
             return None
-        names = sorted(map(parse_identifier, config.names), key=lambda one: one.type is IdentifierType.IP)
+        names = sorted(map(parse_identifier, config.names), key=lambda name: name.type is IdentifierType.IP)
         return CertificateParams(
             domain=names[0].value,
-            san=",".join(one.value for one in names[1:]),
+            san=",".join(name.value for name in names[1:]),
             issuer=config.issuer,
             name=API,
             csr=identity.csr(names),
@@ -106,30 +107,33 @@ class TlsOrder:
 
 
 def look_after_tls(base: Base, tls: Tls, own: Sequence[OwnCertificate], plain: PlainHttp, vault: Shown) -> Follower:
-    """Order and watch the server's `own` certificates, that of the API first. Return what follows their settings."""
+    """Register the tasks that order and monitor the server's own certificates, of which the API's must be first.
+
+    Return the subscriber to configuration changes.
+    """
     context = base.context
-    duties = base.duties
+    tasks = base.duties
     flags = context.flags
     settings = context.settings
-    ends = duties.dependencies.ends
-    watch = TlsWatch(tls=tls, flags=flags, settings=settings, cluster=base.ring, plain=plain)
-    expiring = ExpiryWatch(
+    ends = tasks.dependencies.ends
+    monitor = TlsWatch(tls=tls, flags=flags, settings=settings, cluster=base.ring, plain=plain)
+    expiry_monitor = ExpiryWatch(
         settings=settings, flags=flags, clock=context.clock, registry=context.registry, ends=ends, vault=vault
     )
-    duties.watch(_INTERVAL, "TLS", watch.look, expiring.look, *(one.look for one in own))
-    duties.always.run(*(one.follow for one in own))
-    duties.leading.run(*(one.order for one in own))
+    tasks.watch(_INTERVAL, "TLS", monitor.look, expiry_monitor.look, *(certificate.look for certificate in own))
+    tasks.always.run(*(certificate.follow for certificate in own))
+    tasks.leading.run(*(certificate.order for certificate in own))
     return Follower(lambda _config: own[0].wants_changed())
 
 
 def is_exposed(settings: TlsConfig, flags: Flags) -> bool:
-    """Return whether other hosts reach an API without TLS, and nobody has said that this is right."""
+    """Return whether other hosts can reach the API without TLS, although `allow_plain_http` is not set."""
     return not (settings.with_flags(flags).is_on or settings.allow_plain_http) and is_reachable(flags)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class TlsWatch:
-    """Every node looks at itself."""
+    """Checks on each node whether the node's API is unencrypted or lacks the TLS that other nodes have."""
 
     tls: Tls
     flags: Flags
@@ -138,26 +142,31 @@ class TlsWatch:
     plain: PlainHttp
 
     async def look(self) -> Findings:
-        """Tell `plain` how this node is reached, and return the part `tls` of `/ready` if only this node has none."""
-        secure = self.tls.server is not None
-        exposed = is_exposed(self.settings.config.tls, self.flags)
-        if exposed and not self.plain.exposed:
+        """Update `plain_http` with this node's TLS status.
+
+        Return an error for `/ready` if only other nodes have TLS.
+        """
+        uses_tls = self.tls.server is not None
+        is_unencrypted = is_exposed(self.settings.config.tls, self.flags)
+        if is_unencrypted and not self.plain.exposed:
             _log.warning(
                 f"THE API IS NOT ENCRYPTED: {EXPOSED}",
                 address=self.flags.listen_address,
                 remedy=REMEDY,
             )
-        self.plain.exposed = exposed
-        self.plain.serve_beside_tls(secure and self.tls.admits_plain)
+        self.plain.exposed = is_unencrypted
+        self.plain.serve_beside_tls(uses_tls and self.tls.admits_plain)
         return self._alone()
 
     def _alone(self) -> Findings:
         schemes = {
-            str(one["name"]): str(one.get("url", "")).partition(":")[0]
-            for one in self.cluster.members()
-            if one.get("state") == "ACTIVE"
+            str(member["name"]): str(member.get("url", "")).partition(":")[0]
+            for member in self.cluster.members()
+            if member.get("state") == "ACTIVE"
         }
-        others = sorted(name for name, scheme in schemes.items() if scheme == "https")
-        if self.tls.server is not None or schemes.get(self.cluster.name) != "http" or not others:
+        tls_nodes = sorted(name for name, scheme in schemes.items() if scheme == "https")
+        if self.tls.server is not None or schemes.get(self.cluster.name) != "http" or not tls_nodes:
             return {}
-        return {"tls": f"TLS is off on this node, but on for {', '.join(others)}: give this node the same TLS settings"}
+        return {
+            "tls": f"TLS is off on this node, but on for {', '.join(tls_nodes)}: give this node the same TLS settings"
+        }

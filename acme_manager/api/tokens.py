@@ -106,17 +106,17 @@ class NewTokenAnswer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 def _nothing_lost(handler: Handler) -> Handler:
-    """Check, before a request is passed on, that the leader does not ignore the purpose of a token, or its renewal."""
+    """Wrap a handler to check, before forwarding, that the leader won't ignore a token's purpose or renewal."""
 
     @functools.wraps(handler)
-    async def checked() -> Response:
+    async def handle_if_supported() -> Response:
         if not services().tokens.keep(formats.RENEWED_TOKENS):
             require_api_key()
             params = await read_body(TokenParams)
             await services().tokens.require_kept(purpose=bool(params.purpose), renewal=bool(params.renewable_for))
         return await handler()
 
-    return checked
+    return handle_if_supported
 
 
 @routes.post("")
@@ -151,11 +151,11 @@ async def replace_token() -> Response:
     """
     params = await read_body(TokenParams)
     current_request().audited = params.id
-    old = services().tokens.get(params.id)
+    old_token = services().tokens.get(params.id)
     token, bearer = await services().tokens.replace(
         params, sent=await sent_fields(), known=_known(params.id), by=current_request().who
     )
-    note_token(token, old)
+    note_token(token, old_token)
     return _tagged(answer(_with_bearer(token, bearer)), token)
 
 
@@ -215,9 +215,9 @@ async def renew_token() -> Response:
     """
     request = current_request()
     require_any_token()
-    sent = bearer_of(request.headers["Authorization"])
-    token, bearer = await services().tokens.renew(sent)
-    if bearer == sent:
+    sent_bearer = bearer_of(request.headers["Authorization"])
+    token, bearer = await services().tokens.renew(sent_bearer)
+    if bearer == sent_bearer:
         request.action = None
     request.audited = token.id
     request.changed = f"valid until {token.expires}"
@@ -235,9 +235,9 @@ async def allow_renewal(token_id: str) -> Response:
     """
     current_request().audited = token_id
     params = await read_body(RenewalParams, strict=True)
-    old = services().tokens.get(token_id)
+    old_token = services().tokens.get(token_id)
     token = await services().tokens.allow_renewal(token_id, params.renewable_for)
-    note_token(token, old)
+    note_token(token, old_token)
     return answer(_shown(token))
 
 
@@ -247,8 +247,8 @@ async def read_token(token_id: str) -> Response:
     """Show an API token, without its secret."""
     key = require_api_key()
     token = services().tokens.get(token_id)
-    shown = without_hash(token) if key.read_only else _shown(token)
-    return _tagged(answer(shown | _alike(token, services().owners.lookalikes())), token)
+    record = without_hash(token) if key.read_only else _shown(token)
+    return _tagged(answer(record | _alike(token, services().owners.lookalikes())), token)
 
 
 @routes.delete("/<token_id>")
@@ -266,26 +266,27 @@ async def revoke_token(token_id: str) -> Response:
 
 
 def note_token(token: Token, old: Token | None = None) -> None:
-    """Have the audit log say what a token is, or how it differs from the old one."""
+    """Describe a new token, or its differences from the old token, in the request's audit entry."""
     request = current_request()
     request.audited = token.id
-    renewed = "a new secret" if old is None or old.token_hash != token.token_hash else "the same secret"
-    request.changed = difference(facts_of(old) if old else None, facts_of(token)) or renewed
+    secret_status = "a new secret" if old is None or old.token_hash != token.token_hash else "the same secret"
+    request.changed = difference(facts_of(old) if old else None, facts_of(token)) or secret_status
 
 
 def note_revoked(token: Token) -> None:
-    """Have the audit log say whose token it was, which nobody can look up any more."""
+    """Add the token's owner to the request's audit entry, because a revoked token can't be looked up."""
     request = current_request()
-    request.audited, request.changed = token.id, _whose(token)
+    request.audited = token.id
+    request.changed = _whose(token)
 
 
 async def revoke_noted(
     tokens: Iterable[Token], known: Mapping[str, str] | None = None, *, dismiss_hosts: bool = True
 ) -> None:
-    """Revoke tokens, each with an entry in the audit log; with `dismiss_hosts`, forget the hosts they were made for.
+    """Revoke tokens, each with an entry in the audit log. With `dismiss_hosts`, also remove the tokens' hosts.
 
-    Other machines with such a host's name are back with their next report. `known` are the marks of the tokens that the
-    caller has seen, by ID. Raises what Tokens.revoke raises.
+    Other machines with the same host name reappear with their next report. `expected_versions` has the version of each
+    token that the caller has seen, by ID. Raises the token service's revocation errors.
     """
     sender = sender_of(current_request(), services().cluster)
     for token in tokens:
@@ -301,15 +302,18 @@ def _whose(token: Token) -> str:
 
 
 def _known(token_id: str) -> str:
-    """Return the state of the token that the caller wants to change; empty without `If-Match`. Raises Outdated."""
+    """Check `If-Match`, and return the token's current version; empty without the header.
+
+    Raises on a mismatch (412).
+    """
     versions = current_request().versions
     if versions is None:
         return ""
     token = services().tokens.get(token_id)
-    present = state(token)
-    if present not in versions and mark(token) not in versions:  # which earlier releases have sent
-        raise Outdated(present)
-    return present
+    current_version = state(token)
+    if current_version not in versions and mark(token) not in versions:  # the ETag of earlier releases
+        raise Outdated(current_version)
+    return current_version
 
 
 def _tagged(response: Response, token: Token) -> Response:
@@ -323,7 +327,7 @@ def _with_bearer(token: Token, bearer: str) -> NewTokenAnswer:
 
 
 def _shown(token: Token) -> dict[str, Any]:
-    """Return a token's record without what its next secrets follow from."""
+    """Return a token's record without the data from which its next secrets are derived."""
     record = token_to_json(token)
     if token.creator:
         record["created_by"] = token.creator
@@ -332,11 +336,11 @@ def _shown(token: Token) -> dict[str, Any]:
 
 
 def without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
-    """Return a token's record without its hash; for the public also without the fields that name people."""
+    """Return a token's record without its hash. With `public`, also omit the fields that name people."""
     hidden = {"tokenHash", "purpose", "created_by"} if public else {"tokenHash"}
     return {name: value for name, value in _shown(token).items() if name not in hidden}
 
 
 def _alike(token: Token, lookalikes: Mapping[str, Sequence[str]]) -> dict[str, Any]:
-    others = lookalikes.get(token.username)
-    return {"lookalikes": others} if others else {}
+    similar_owners = lookalikes.get(token.username)
+    return {"lookalikes": similar_owners} if similar_owners else {}

@@ -1,7 +1,7 @@
 """The config watcher: applies changes to `config.yml` or `.env` without a restart.
 
-A change is applied as a whole or not at all. One that can't be applied is reported until it is fixed, and retried on
-every run, since the obstacle may be gone.
+A change is applied completely or not at all. A change that can't be applied is reported until it is fixed, and is
+retried on every run, since the cause may be gone.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from acme_manager.util.concurrency import Bell
 
 _log = structlog.get_logger(__name__)
 
-_SETTLED = 0.5  # seconds for which the files must stay the same: half a file can be a valid configuration, too
-_PATIENCE = 60.0  # seconds for all parts to prepare
-_HASH_DIGITS = 12  # of the hash in hex: as many as a metric's floating-point number can hold exactly
+_SETTLED = 0.5  # the files must stay unchanged for this long: half a file can be a valid configuration, too
+_PATIENCE = 60.0  # for all components to prepare
+_HASH_DIGITS = 12  # as many as a metric's floating-point number can hold exactly
 
 
 class ConfigWatcher:
-    """A watcher that compares what `read` returns with the settings in use, and switches them and `parts` to it.
+    """Compares the configuration files with the settings in use, and applies changes to the settings and components.
 
-    `asked` rings when somebody wants an answer: then known problems are logged again, too.
+    `reload_requested` is triggered when an operator asks for a reload. Known problems are then logged again.
     """
 
     def __init__(
@@ -57,82 +57,92 @@ class ConfigWatcher:
         self._audit = audit
         self._parts = (*parts, Follower(settings.go_by))
 
-        def gauge(name: str, help: str) -> Gauge:
-            return Gauge(f"acme_manager_config_{name}", help, registry=registry)
+        def create_gauge(name: str, help_text: str) -> Gauge:
+            return Gauge(f"acme_manager_config_{name}", help_text, registry=registry)
 
         self._reloads = ExactCounter("acme_manager_config_reload", "Configuration changes that were applied", registry)
-        self._error = gauge(
+        self._error = create_gauge(
             "error", "1 if config.yml or .env has errors (this node then keeps its previous configuration), otherwise 0"
         )
-        self._restart = gauge("restart_required", "1 while this node must be restarted to apply changes in config.yml")
-        self._taken = gauge("last_reload_timestamp_seconds", "Unix time at which the current configuration was loaded")
-        self._hash = gauge(
+        self._restart = create_gauge(
+            "restart_required", "1 while this node must be restarted to apply changes in config.yml"
+        )
+        self._taken = create_gauge(
+            "last_reload_timestamp_seconds", "Unix time at which the current configuration was loaded"
+        )
+        self._hash = create_gauge(
             "hash",
             "Hash of the current config.yml, ignoring the Vault secret_id setting. Nodes with the same "
             "configuration have the same hash",
         )
-        self._objections = gauge(
+        self._objections = create_gauge(
             "objections",
             "Number of invalid values in config.yml and .env that don't stop the server from running. If above 0, "
             "run acme-manager-server -config-check, and correct the values that it lists",
         )
-        self._exposed = gauge("exposed", "Number of this node's files that contain secrets and are world-readable")
-        self._locked_out = gauge(
+        self._exposed = create_gauge(
+            "exposed", "Number of this node's files that contain secrets and are world-readable"
+        )
+        self._locked_out = create_gauge(
             "locked_out",
             "1 while no admin API key or administrator group is configured, so that nobody can log in as an "
             "administrator",
         )
         self._rings = asked.rings
-        self._said: object = ()  # the problem that was logged last; None: somebody wants to hear it again
-        self._told: AbstractSet[Complaint] = frozenset()  # what is wrong with the configuration in use
+        self._said: object = ()  # None: log them again
+        self._told: AbstractSet[Complaint] = frozenset()  # for the configuration in use
         self._in_use(settings.config)
         self._taken.set_to_current_time()
 
     async def look(self) -> bool:
-        """Check the files once, and apply what has changed. Return whether somebody had asked, and has the answer."""
-        asked = self._rings != self._asked.rings
+        """Check the files once, and apply any changes.
+
+        Return whether a reload request was pending and is now handled.
+        """
+        was_requested = self._rings != self._asked.rings
         self._rings = self._asked.rings
-        if asked:
+        if was_requested:
             self._said = None
             self._look_anew()
         try:
-            seen = await self._see()
-            if seen != self._settings.config:
+            loaded = await self._see()
+            if loaded != self._settings.config:
                 await trio.sleep(_SETTLED)
-                if await self._see() != seen:
+                if await self._see() != loaded:
                     _log.info("configuration is still being written, reading it again at the next check for changes")
-                    self._rings -= asked  # the answer is for the next run as well
+                    if was_requested:
+                        self._rings -= 1  # the request stays pending for the next run
                     return False
-            if not isinstance(seen, Config):
-                self._note_obstacles(refused=seen)
-            elif seen == self._settings.config:
-                if asked or self._said:
+            if not isinstance(loaded, Config):
+                self._note_obstacles(refused=loaded)
+            elif loaded == self._settings.config:
+                if was_requested or self._said:
                     _log.info("configuration in use matches the files")
-                self._in_use(seen)
+                self._in_use(loaded)
             else:
-                await self._apply(seen)
+                await self._apply(loaded)
         except Exception:
             self._error.set(1)
             raise
-        return asked
+        return was_requested
 
     def _look_anew(self) -> None:
-        """Forget what was said, as people may have corrected it: what is still wrong will be said again."""
+        """Forget the logged warnings, which may have been fixed. Warnings that still apply will be logged again."""
         self._told = frozenset()
         memory.forget()
 
     async def _see(self) -> Config | tuple[Complaint, ...]:
-        """Return the configuration in the files, or what is wrong with them."""
+        """Return the configuration in the files, or its validation errors."""
         try:
             return await trio.to_thread.run_sync(self._read)
         except ConfigInvalid as error:
             return error.complaints
 
     async def _apply(self, config: Config) -> None:
-        found = changes(self._settings.config, config)
-        waiting = [change for change in found if change.needs_restart]
-        if waiting:
-            self._note_obstacles(postponed=waiting)
+        differences = changes(self._settings.config, config)
+        restart_changes = [change for change in differences if change.needs_restart]
+        if restart_changes:
+            self._note_obstacles(postponed=restart_changes)
             return
         self._look_anew()
         try:
@@ -144,14 +154,14 @@ class ConfigWatcher:
             self._note_obstacles(refused=[Complaint("", str(error))])
         else:
             if self._settings.config is not config:
-                late = f"this node could not apply the new configuration within {_PATIENCE:g} s"
-                self._note_obstacles(refused=[Complaint("", late)])
+                message = f"this node could not apply the new configuration within {_PATIENCE:g} s"
+                self._note_obstacles(refused=[Complaint("", message)])
                 return
             self._in_use(config)
             self._reloads.inc()
             self._taken.set_to_current_time()
-            _log.info("configuration applied", changed="; ".join(map(str, found)))
-            self._audit.note_own("config.reload", "config.yml", detail=", ".join(change.path for change in found))
+            _log.info("configuration applied", changed="; ".join(map(str, differences)))
+            self._audit.note_own("config.reload", "config.yml", detail=", ".join(change.path for change in differences))
 
     def _in_use(self, config: Config) -> None:
         self._note_obstacles()
@@ -160,39 +170,42 @@ class ConfigWatcher:
         self._exposed.set(len(config.exposed))
         locked_out = [config.locked_out] if config.locked_out else []
         self._locked_out.set(len(locked_out))
-        told = self._told
+        already_logged = self._told
         self._told = {*config.objections, *config.exposed, *locked_out}
-        for event, found, row in (
+        for event, warnings, runbook_key in (
             ("configuration is in use, but has a value that -config-check rejects", config.objections, ""),
             ("nobody can log in as an administrator", locked_out, "locked out"),
             ("a file with secrets is world-readable", config.exposed, ""),
         ):
-            for one in found:
-                if one not in told:
-                    _log.error(event, where=one.where, err=one.message, told=row)
+            for warning in warnings:
+                if warning not in already_logged:
+                    _log.error(event, where=warning.where, err=warning.message, told=runbook_key)
 
     def _number_of_keys(self, config: Config) -> int:
-        """Return a number for the API keys that is the same where a file has a key, or one that it has replaced."""
-        newest = {newest_of(one.hash, self._settings.replaced_keys) for one in config.common.administrators}
+        """Return a hash of the API keys that is the same whether the file has a rotated key or its replacement."""
+        newest = {newest_of(key.hash, self._settings.replaced_keys) for key in config.common.administrators}
         return _number(hashlib.sha256("".join(sorted(newest)).encode()).hexdigest()) if newest else 0
 
     def _note_obstacles(self, *, refused: Sequence[Complaint] = (), postponed: Sequence[ConfigChange] = ()) -> None:
-        """Note why the files are not applied, and log it once; without a reason, they are."""
-        self._settings.refused, self._settings.postponed = "; ".join(map(str, refused)), "; ".join(map(str, postponed))
+        """Record why the files are not applied, and log each reason once. Without arguments, clear the reasons."""
+        self._settings.refused = "; ".join(map(str, refused))
+        self._settings.postponed = "; ".join(map(str, postponed))
         self._error.set(bool(refused))
         self._restart.set(bool(postponed))
-        trouble = (*refused, *postponed)
-        news = trouble != self._said
-        self._said = trouble
-        for one in refused if news else ():
+        problems = (*refused, *postponed)
+        is_new = problems != self._said
+        self._said = problems
+        if not is_new:
+            return
+        for error in refused:
             _log.warning(
                 "configuration not applied, keeping the old one until this error is fixed",
-                where=one.where,
-                err=one.message,
+                where=error.where,
+                err=error.message,
             )
-        if postponed and news:
-            why = "configuration not applied: restart this node to apply the changes"
-            _log.warning(why, changed=self._settings.postponed)
+        if postponed:
+            message = "configuration not applied: restart this node to apply the changes"
+            _log.warning(message, changed=self._settings.postponed)
 
 
 def _number(digest: str) -> int:
@@ -202,30 +215,31 @@ def _number(digest: str) -> int:
 async def follow_configuration(
     base: Base, parts: Sequence[Reconfigurable], storage: VaultStorage, audit: Audit
 ) -> None:
-    """Apply changes to the configuration to these parts, in their order."""
+    """Register the task that applies configuration changes to these components, in the given order."""
     context = base.context
     settings = base.context.settings
-    replaced = KnownReplacements(ReplacedKeys(storage, base.prefix), settings)
-    await replaced.learn()
-    parts = (*parts, replaced)
+    key_replacements = KnownReplacements(ReplacedKeys(storage, base.prefix), settings)
+    await key_replacements.learn()
+    parts = (*parts, key_replacements)
     watcher = ConfigWatcher(settings, context.sources.read, parts, context.registry, context.hangup, audit)
 
-    async def look_at_files() -> None:
-        # whoever waits for an answer gets one if this fails, too
-        asked = True
-        before = settings.config
+    async def check_config_files() -> None:
+        # If the check fails, systemd is notified anyway, because a reload may be waiting.
+        was_requested = True
+        previous_config = settings.config
         try:
-            if asked := await watcher.look():
+            was_requested = await watcher.look()
+            if was_requested:
                 storage.try_login_again()
-            if asked or settings.config is not before:
-                for bell in base.duties.again:
-                    bell.ring()
-            await replaced.follow()
+            if was_requested or settings.config is not previous_config:
+                for wakeup in base.duties.again:
+                    wakeup.ring()
+            await key_replacements.follow()
         finally:
-            if asked:  # otherwise this has begun before the request, and may have read the files from before
+            if was_requested:  # a check that began before the request may have read outdated files
                 context.systemd.reloaded(settings.refused or settings.postponed)
 
-    base.duties.always.every(context.flags.check_config_interval, "config watcher", look_at_files, context.hangup)
+    base.duties.always.every(context.flags.check_config_interval, "config watcher", check_config_files, context.hangup)
 
 
 _ABSENT = object()
@@ -244,7 +258,7 @@ RESTART = frozenset(
         "acme_server.listen_address",
     }
 )
-"""Keys that a node reads only at startup, as it does all of `storage.embedded`."""
+"""Keys that a node reads only at startup. All of `storage.embedded` also requires a restart."""
 
 
 class ConfigChange(msgspec.Struct, frozen=True):
@@ -258,18 +272,20 @@ class ConfigChange(msgspec.Struct, frozen=True):
 
     @property
     def needs_restart(self) -> bool:
-        """Whether it can't be applied to a running node."""
+        """Whether the change can't be applied to a running node."""
         return self.path in RESTART or self.path.startswith("storage.embedded")
 
 
 def changes(old: Config, new: Config) -> list[ConfigChange]:
     """Return all differences, sorted by path."""
-    found = [
+    differences = [
         *_fields("common", old.common, new.common),
         *_named("issuer.", old.issuers, new.issuers),
         *_fields("storage.vault", old.vault, new.vault),
         *_difference("storage.embedded", old.embedded, new.embedded, secret=True),
-        *_fields("dns", *(attrs.evolve(one.dns, zones={}) for one in (old, new))),  # from variables and their files
+        *_fields(
+            "dns", *(attrs.evolve(config.dns, zones={}) for config in (old, new))
+        ),  # from variables and their files
         *_named("dns_zones.", old.dns.zones, new.dns.zones),
         *_named("dns_credentials.", old.dns_credentials, new.dns_credentials),
         *_fields("ui", old.ui, new.ui),
@@ -277,7 +293,7 @@ def changes(old: Config, new: Config) -> list[ConfigChange]:
         *_fields("tls", old.tls, new.tls),
         *_named("", old.environ, new.environ),
     ]
-    return sorted(found, key=lambda change: change.path)
+    return sorted(differences, key=lambda change: change.path)
 
 
 def _fields(path: str, old: attrs.AttrsInstance, new: attrs.AttrsInstance) -> Iterator[ConfigChange]:
@@ -296,20 +312,26 @@ def _difference(path: str, old: Any, new: Any, *, secret: bool) -> Iterator[Conf
     if old == new:
         return
     if attrs.has(type(old)) or attrs.has(type(new)):
-        old, new = (_ABSENT if one is None else one for one in (old, new))  # a missing section
+        # None stands for a missing section.
+        if old is None:
+            old = _ABSENT
+        if new is None:
+            new = _ABSENT
     if old is _ABSENT or new is _ABSENT:
         yield ConfigChange(path, "added" if old is _ABSENT else "removed")
     elif attrs.has(type(old)) and type(old) is type(new):
         yield from _fields(path, old, new)
     elif _are_named(old) and _are_named(new):
-        yield from _named(f"{path}.", {one.name: one for one in old}, {one.name: one for one in new})
+        yield from _named(
+            f"{path}.", {section.name: section for section in old}, {section.name: section for section in new}
+        )
     else:
         yield ConfigChange(path, "changed" if secret or isinstance(new, Mapping) else f"{_text(old)} -> {_text(new)}")
 
 
 def _are_named(value: Any) -> bool:
-    """Return whether this is a list of sections with a name each (`common.plugins`)."""
-    return isinstance(value, tuple) and all(attrs.has(type(one)) and hasattr(one, "name") for one in value)
+    """Return whether the value is a list of sections that each have a name, such as `common.plugins`."""
+    return isinstance(value, tuple) and all(attrs.has(type(section)) and hasattr(section, "name") for section in value)
 
 
 def _text(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""What a node does for one term as the leader."""
+"""Runs the leader's tasks for one term."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import background
 
 _log = structlog.get_logger(__name__)
-_PAUSE = 10.0  # seconds after a comparison that has failed
-_NAMED = 20  # certificates and tokens that a comparison names in the log
+_PAUSE = 10.0  # after a failed comparison with storage
+_NAMED = 20  # of certificates and tokens that differed from storage
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class LeaderTasks:
-    """One term: take over from the last leader, then accept orders, renew, and regularly compare with storage.
+    """Runs one term: takes over from the last leader, then accepts orders, renews, and reconciles with storage.
 
-    It is cancelled as soon as the node stops leading, and every order with it.
+    The term is cancelled, with all its orders, as soon as the node stops being the leader.
     """
 
     cluster: Cluster
@@ -39,22 +39,22 @@ class LeaderTasks:
     worker_runs: WorkerRuns
     reconciled: Callable[[int], None]  # called with the term when the shared map agrees with storage
     interval: float  # seconds between two comparisons with storage
-    beside: Sequence[Callable[[], Awaitable[None]]] = ()  # run once it is known which certificates exist; never return
-    restore: Callable[[], Awaitable[None]] | None = None  # brings back what a new cluster's map should have
+    beside: Sequence[Callable[[], Awaitable[None]]] = ()  # started once the certificates are known; never return
+    restore: Callable[[], Awaitable[None]] | None = None  # restores persisted entries in a new cluster
 
     async def __call__(self, term: int) -> None:
         """Lead for one term. Never returns."""
         _log.info("this node is the leader", term=term)
         with self.reconciler.picture.following(term):
             async with self.jobs.open():
-                compared = await self.reconciler.take_over()
+                is_reconciled = await self.reconciler.take_over()
                 if self.restore and self.state.is_new:
                     await self.restore()
                 self.state.announce_complete(self.cluster.stamp())
-                if compared:
+                if is_reconciled:
                     self.reconciled(term)
-                    with self._noted() as figures:
-                        figures |= {"certificates": len(self.state.certificates), "tokens": len(self.state.tokens)}
+                    with self._noted() as counters:
+                        counters |= {"certificates": len(self.state.certificates), "tokens": len(self.state.tokens)}
                 else:
                     _log.info(
                         "comparing the cached certificates and tokens with storage; changes made directly in storage "
@@ -62,15 +62,15 @@ class LeaderTasks:
                         certificates=len(self.state.certificates),
                     )
                 async with background(*self.beside, partial(self._when_behind, term)):
-                    if compared:
+                    if is_reconciled:
                         await trio.sleep(self.interval)
                     while True:
                         await self._compare(term, gently=True)
                         await trio.sleep(self.interval)
 
     def _noted(self) -> AbstractContextManager[dict[str, int]]:
-        so_far = self.reconciler.so_far
-        return self.worker_runs.noted("storage comparison", self.interval, leader_only=True, so_far=so_far)
+        progress = self.reconciler.so_far
+        return self.worker_runs.noted("storage comparison", self.interval, leader_only=True, so_far=progress)
 
     async def _when_behind(self, term: int) -> None:
         while True:
@@ -79,16 +79,20 @@ class LeaderTasks:
 
     async def _compare(self, term: int, *, gently: bool) -> None:
         try:
-            with self._noted() as figures:
-                found = await self.reconciler.run_once(gently=gently)
-                figures.update(found.figures)
-            if differing := [key for _, _, changed, gone in found.kinds for key in (*changed, *gone)]:
-                told = {f"{kind}s": f"{len(new)} changed, {len(gone)} gone" for kind, _, new, gone in found.kinds}
+            with self._noted() as counters:
+                result = await self.reconciler.run_once(gently=gently)
+                counters.update(result.figures)
+            differing_keys = [key for _, _, changed, deleted in result.kinds for key in (*changed, *deleted)]
+            if differing_keys:
+                counts = {
+                    f"{kind}s": f"{len(changed)} changed, {len(deleted)} gone"
+                    for kind, _, changed, deleted in result.kinds
+                }
                 _log.info(
                     "storage differed from the nodes' cache, so the cache was updated "
                     "('first' lists the first entries that differed)",
-                    **told,
-                    first=", ".join(differing[:_NAMED]),
+                    **counts,
+                    first=", ".join(differing_keys[:_NAMED]),
                 )
             self.reconciled(term)
         except AcmeManagerError as error:
@@ -99,17 +103,20 @@ class LeaderTasks:
 
 
 def lead(base: Base, leader: LeaderParts, reconciled: Callable[[int], None]) -> None:
-    """Lead whenever the others want it. This comes last, as it begins what all other parts do as the leader."""
-    duties = base.duties
-    tasks = LeaderTasks(
+    """Register the tasks that run whenever this node is elected leader.
+
+    Call this last, because the term starts the leader tasks that all other components have registered.
+    """
+    tasks = base.duties
+    term_runner = LeaderTasks(
         cluster=base.ring,
         state=base.state,
         jobs=base.jobs,
         reconciler=leader.reconciler,
-        worker_runs=duties.runs,
+        worker_runs=tasks.runs,
         reconciled=reconciled,
         interval=base.context.flags.check_renewal_interval,
-        beside=duties.leading.loops,
+        beside=tasks.leading.loops,
         restore=leader.kept.restore,
     )
-    duties.terms.append(tasks)
+    tasks.terms.append(term_runner)

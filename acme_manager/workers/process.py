@@ -1,6 +1,6 @@
-"""A node as a process: how signals end it, what systemd is told of it, and how late its event loop is.
+"""Process-level tasks of a node: signal handling, systemd notifications, event loop delay and garbage collection.
 
-While that is busy, this node answers nobody.
+While the event loop is blocked, the node answers no requests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from acme_manager.util.systemd import Systemd
 
 _log = structlog.get_logger(__name__)
 
-STOP_BUDGET = 60.0  # seconds; the default of systemd's TimeoutStopSec is 90 s
+STOP_BUDGET = 60.0  # the default of systemd's TimeoutStopSec is 90 s
 
 
 async def watch_signals(
@@ -40,18 +40,18 @@ async def watch_signals(
     """
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
         task_status.started()
-        async for number in signals:
-            if number == signal.SIGHUP:
+        async for signal_number in signals:
+            if signal_number == signal.SIGHUP:
                 systemd.reloading()
                 hangup.ring()
                 continue
             if stopping.is_set():
-                _log.warning("second stop signal, exiting without cleanup", signal=signal.Signals(number).name)
-                os._exit(128 + number)
-            _log.info("stopping", signal=signal.Signals(number).name)
+                _log.warning("second stop signal, exiting without cleanup", signal=signal.Signals(signal_number).name)
+                os._exit(128 + signal_number)
+            _log.info("stopping", signal=signal.Signals(signal_number).name)
             stopping.set()
             systemd.stopping()
-            # A system task, because a response that nobody reads is shielded from all our cancellations.
+            # A system task, because a response that its client does not read is shielded from all cancellations.
             trio.lowlevel.spawn_system_task(_exit_when_late)
 
 
@@ -61,23 +61,27 @@ async def _exit_when_late() -> None:
     os._exit(1)
 
 
-_PATIENCE = 10.0  # seconds for all checks
-# seconds between messages: before the node is ready, and after
+_PATIENCE = 10.0  # for all checks together
+# Intervals between status messages to systemd, before and after the node is ready.
 _SOON = 0.5
 _INTERVAL = 5.0
 
 
 async def keep_systemd_informed(systemd: Systemd, health: Health, settings: Settings) -> None:
-    """Say what `/ready` says, and what is wrong with a changed configuration. Never returns.
+    """Report the status of `/ready` and errors in a changed configuration to systemd. Never returns.
 
-    The start lasts until `/ready` is 200: for as long as storage is away, if this node has nobody else to ask.
+    The start-up lasts until `/ready` returns 200. If no other node can supply the state, that is until storage is
+    available.
     """
-    while any((needed := await _needed(health)).values()):
-        systemd.starting(f"not ready yet: {_text({**health.latest, **needed})}")
+    while True:
+        required_checks = await _needed(health)
+        if not any(required_checks.values()):
+            break
+        systemd.starting(f"not ready yet: {_text({**health.latest, **required_checks})}")
         await trio.sleep(_SOON)
     while True:
-        refused = {"config.yml is not applied": settings.refused or settings.postponed}
-        systemd.running(_text({**refused, **health.latest, **await _needed(health)}) or "all health checks pass")
+        config_errors = {"config.yml is not applied": settings.refused or settings.postponed}
+        systemd.running(_text({**config_errors, **health.latest, **await _needed(health)}) or "all health checks pass")
         await trio.sleep(_INTERVAL)
 
 
@@ -88,22 +92,24 @@ async def _needed(health: Health) -> Findings:
 
 
 def _text(found: Findings) -> str:
-    return "; ".join(f"{part}: {wrong}" for part, wrong in found.items() if wrong)
+    return "; ".join(f"{component}: {error}" for component, error in found.items() if error)
 
 
-_SAMPLES = 0.1  # seconds between samples
+_SAMPLES = 0.1
 _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_LONG = 1.0  # seconds; a lease lasts 3 s, and is renewed each second
-_SETTLING = 60.0  # seconds after loading, until everything else has been made that is kept for each certificate
-_DAY = 86400.0  # much later, too many certificates would be others; much sooner, too much garbage would stay for ever
+_LONG = 1.0  # a lease lasts 3 s, and is renewed each second
+_SETTLING = 60.0  # after loading, until all long-lived objects for each certificate exist
+# With a much longer interval, too many records would have been replaced. With a much shorter one, too much garbage
+# would be frozen permanently.
+_DAY = 86400.0
 
 
 async def measure_delay(delays: Histogram) -> None:
-    """Ask to be woken, and measure how late that happens. Never returns."""
+    """Sleep repeatedly, and record how late each wake-up is. Never returns."""
     while True:
-        due = trio.current_time() + _SAMPLES
-        await trio.sleep_until(due)
-        delay = max(trio.current_time() - due, 0.0)
+        wake_time = trio.current_time() + _SAMPLES
+        await trio.sleep_until(wake_time)
+        delay = max(trio.current_time() - wake_time, 0.0)
         delays.observe(delay)
         if delay >= _LONG:
             _log.warning(
@@ -113,28 +119,28 @@ async def measure_delay(delays: Histogram) -> None:
 
 
 async def spare_records(loaded: trio.Event) -> None:
-    """Exclude what is known from garbage collection: once it is `loaded`, a minute later, and each day. Never returns.
+    """Exclude existing objects from garbage collection: when `loaded` is set, a minute later, and daily.
 
-    Records have no reference cycles, so they are freed all the same.
+    Records have no reference cycles, so reference counting still frees them. Never returns.
     """
     await loaded.wait()
-    gc.freeze()  # with what little garbage a start leaves: to find that now would hold up the first requests
+    gc.freeze()  # includes the little start-up garbage: collecting it now would delay the first requests
     await trio.sleep(_SETTLING)
     while True:
-        gc.collect(1)  # what was garbage now would never be found
+        gc.collect(1)  # frozen garbage would never be collected
         gc.freeze()
         await trio.sleep(_DAY)
 
 
 def look_after_process(base: Base) -> None:
-    """Keep the event loop quick, and have ready what takes long to load."""
+    """Register the tasks that keep the event loop responsive and preload data that is slow to load."""
     context = base.context
-    always = base.duties.always
+    node_tasks = base.duties.always
     delays = Histogram(
         f"{PREFIX}_event_loop_delay_seconds",
         "Delay of the event loop in seconds, sampled ten times a second; high values mean that the node is overloaded",
         buckets=_BUCKETS,
         registry=context.registry,
     )
-    always.run(partial(measure_delay, delays), partial(spare_records, base.state.loaded), context.descriptions.run)
-    always.run(partial(trio.to_thread.run_sync, load_public_suffixes))
+    node_tasks.run(partial(measure_delay, delays), partial(spare_records, base.state.loaded), context.descriptions.run)
+    node_tasks.run(partial(trio.to_thread.run_sync, load_public_suffixes))
