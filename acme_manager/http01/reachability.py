@@ -40,7 +40,8 @@ async def _ask(name: str, address: str) -> Seen:
     with trio.move_on_after(_PATIENCE):
         try:
             for _ in range(_REDIRECTS):
-                headers, more = {"Host": url.netloc.decode("ascii")}, {"sni_hostname": name}
+                headers = {"Host": url.netloc.decode("ascii")}
+                more = {"sni_hostname": name}
                 request = httpx.Request("GET", url.copy_with(host=address), headers=headers, extensions=more)
                 answer = await connections.handle_async_request(request)
                 body = await body_of(answer, _LONGEST)

@@ -58,13 +58,15 @@ class S3(Store):
                 f"can't clean up an http-01 response in S3: the stored cleanup record lacks the field {error}. The "
                 "leftover object is harmless; no action is needed"
             ) from None
-        style, bundle = place.get("path_style") == "true", place.get("ca_bundle", "")
+        style = place.get("path_style") == "true"
+        bundle = place.get("ca_bundle", "")
         config = S3Config(**known, path_style=style, ca_bundle=Path(bundle) if bundle else None)
         return cls(config=config, environ=environ, clock=clock)
 
     @override
     def place(self) -> Mapping[str, str]:
-        path_style, bundle = "true" if self.config.path_style else "false", str(self.config.ca_bundle or "")
+        path_style = "true" if self.config.path_style else "false"
+        bundle = str(self.config.ca_bundle or "")
         return {**{name: getattr(self.config, name) for name in _PLACE}, "path_style": path_style, "ca_bundle": bundle}
 
     @override
@@ -134,7 +136,8 @@ def object_url(config: S3Config, token: str) -> tuple[str, str]:
 
 def read_credentials(environ: Mapping[str, str]) -> S3Credentials:
     """Read AWS's own variables, or the files specified by `AWS_…_FILE`. Raises ChallengeFailed."""
-    access_key, secret_key = _in_header(environ, "AWS_ACCESS_KEY_ID"), _variable(environ, "AWS_SECRET_ACCESS_KEY")
+    access_key = _in_header(environ, "AWS_ACCESS_KEY_ID")
+    secret_key = _variable(environ, "AWS_SECRET_ACCESS_KEY")
     if not access_key or not secret_key:
         told = (
             "the S3 bucket's credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or their "
@@ -199,7 +202,8 @@ def signed(
 
     `path` must be escaped already, see `escaped`; there is no query. `host` has the port unless it is the default.
     """
-    stamp, digest = at.astimezone(UTC).strftime("%Y%m%dT%H%M%SZ"), hashlib.sha256(body).hexdigest()
+    stamp = at.astimezone(UTC).strftime("%Y%m%dT%H%M%SZ")
+    digest = hashlib.sha256(body).hexdigest()
     token = {"x-amz-security-token": credentials.session_token} if credentials.session_token else {}
     every = {
         **{name.lower(): value for name, value in headers.items()},

@@ -21,7 +21,9 @@ _NEEDED = (
     f"ACME Manager's user needs write access to {WELL_KNOWN} in the webroot, and these directories must not be "
     "symbolic links"
 )
-_FILE_MODE, _FOLDER_MODE = 0o644, 0o755  # regardless of our umask: the web server runs as another user
+# regardless of our umask: the web server runs as another user
+_FILE_MODE = 0o644
+_FOLDER_MODE = 0o755
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -56,7 +58,8 @@ class Webroot(Store):
         await self._each(lambda root: _remove(root, token))
 
     async def _each(self, do: Callable[[Path], None]) -> None:
-        failures, off = list[str](), list[str]()
+        failures = list[str]()
+        off = list[str]()
         for root in self.roots:
             try:
                 await in_folder(root, do, root)

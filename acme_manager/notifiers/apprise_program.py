@@ -41,8 +41,12 @@ _MARKDOWN = frozenset({"Discord", "Fluxer", "Guilded", "Mattermost"})  # Apprise
 _ACTIVE = re.compile(r"(?<!\w)@(?=[\w*&!{])|<(?=[^\s\d])|](?=\()")  # where a mention, a tag or a link's address begins
 _SIGNS = re.compile(r"(?P<url>https?://[^\s|<>]+)|[\\`*_~|\[\]]|^[#>+-]", re.MULTILINE)
 _ADDRESS = re.compile(r"(?P<page>https?://[^\s|<>()?]*[^\s|<>()?.,;:!])(\?[^\s|<>()]*[^\s|<>().,;:!?])?")
-_TEAMS, _CARD = "workflows", 10_000  # a card's characters; Apprise would send a new one after each 1,000
-_SHORT, _PARTS = 500, 3  # services that take no more characters are paid by the part, so they get about three
+# a card's characters; Apprise would send a new one after each 1,000
+_TEAMS = "workflows"
+_CARD = 10_000
+# services that take no more characters are paid by the part, so they get about three
+_SHORT = 500
+_PARTS = 3
 SECONDS = 30.0  # for each answer of a service; no other target gets its turn after that time
 _STATUS = re.compile(r"\berror=(\d{3})\b")
 _LEFT_OUT = re.compile(r"(?:Dropp|Ignor)(?:ed|ing) .*?\(([^()]+)\)")
@@ -64,7 +68,9 @@ class Targets(logging.Handler):
         super().__init__(logging.DEBUG)
         self.reached = self.in_clear = False  # in the clear: a password has crossed the network without TLS
         self.failed: dict[str, dict[str, Any]] = {}  # by target; empty: the address as a whole
-        self._only, self._but, self._ends = only, but, time.monotonic() + SECONDS
+        self._only = only
+        self._but = but
+        self._ends = time.monotonic() + SECONDS
         self._key: Any = _ALL  # what Apprise calls the target whose turn it is
         self._turn = ""  # its ID here
         self._turns = False  # whether anybody had one: some services know only the address as a whole
@@ -73,7 +79,8 @@ class Targets(logging.Handler):
     def follow(self, service: Any) -> None:
         """Have a service ask us."""
         self._host = getattr(service, "smtp_host", "") or service.host
-        service.is_delivered, service.mark_delivered = self.is_delivered, self.mark_delivered
+        service.is_delivered = self.is_delivered
+        service.mark_delivered = self.mark_delivered
 
     def is_delivered(self, key: Any, per_message: bool = False) -> bool:
         """Return whether a target is to be left out."""
@@ -83,7 +90,9 @@ class Targets(logging.Handler):
         id = hashlib.sha256(str(key).encode()).hexdigest()[:16]
         if self.failed.get(id, {}).get("why") or id in self._but or self._only not in {"", id}:
             return True
-        self._key, self._turn, self._turns = key, id, True
+        self._key = key
+        self._turn = id
+        self._turns = True
         late = time.monotonic() > self._ends
         names = [one for one in (key if isinstance(key, tuple) else (key,)) if isinstance(one, str)]
         self.failed[id] = _lack(names[-1] if names else str(key), _SLOW if late else "")
@@ -94,11 +103,13 @@ class Targets(logging.Handler):
         if not per_message and self._turn and key == self._key:
             self.reached = True
             self.failed.pop(self._turn, None)
-            self._key, self._turn = _ALL, ""
+            self._key = _ALL
+            self._turn = ""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Keep why a message is not accepted: Apprise logs that while it handles the error."""
-        error, text = sys.exc_info()[1], record.getMessage()
+        error = sys.exc_info()[1]
+        text = record.getMessage()
         if isinstance(error, OSError):
             self._explain(error)
         elif found := _LEFT_OUT.search(text):
@@ -119,7 +130,8 @@ class Targets(logging.Handler):
             self.fail(f"{error.smtp_code} {said}", refused=bool(self._turn) and error.smtp_code >= 500)
             return
         inner = [*causes(error)]
-        first, sent = inner[-1], isinstance(error, requests.RequestException) or bool(self._turn)
+        first = inner[-1]
+        sent = isinstance(error, requests.RequestException) or bool(self._turn)
         lost = isinstance(first, TimeoutError | ConnectionResetError | smtplib.SMTPServerDisconnected)
         system = next((one for one in reversed(inner) if isinstance(one, OSError)), error)
         why = f"no answer within {SECONDS:g} s" if isinstance(first, TimeoutError) else reason_by_system(system)
@@ -137,7 +149,8 @@ class Targets(logging.Handler):
         if accepted and not self._turns:
             self.reached = True
         elif not accepted and not self.failed:  # it can't be said who lacks it
-            whole["unsure"], self.reached = whole["unsure"] or self.reached, False
+            whole["unsure"] = whole["unsure"] or self.reached
+            self.reached = False
             self.failed[""] = whole
         return {"reached": self.reached, "failed": self.failed, "in_clear": self.in_clear}
 
@@ -172,7 +185,8 @@ class _Client(smtplib.SMTP):
         self.ehlo_or_helo_if_needed()
         if not isinstance(self.sock, ssl.SSLSocket) and self.has_extn("starttls"):
             context = ssl.create_default_context()  # the address asks for no TLS, so any is better than none
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
             try:
                 self.starttls(context=context)
             except OSError:  # it is too old for us, or broken: then as the address says
@@ -237,7 +251,8 @@ def escaped(text: str) -> str:
 
 def worded(service: Any, title: str, text: str) -> tuple[str, str, str]:
     """Return title and text as a service has to get them, and their format."""
-    title, text = inert(title), inert(text)
+    title = inert(title)
+    text = inert(text)
     form = service.resolve_format("text").value
     if _TEAMS in _names(service.secure_protocol):
         # Its cards keep no lines but paragraphs, and no links but Markdown's. A title would be cut to one line.
@@ -267,7 +282,9 @@ def prepare(service: Any, asked: dict[str, Any], targets: Targets) -> None:
         prepare_mail(service, targets, to, asked["greeting"], again=bool(asked["only"]))
     elif service.password and service.schema in _names(service.protocol) - _names(service.secure_protocol):
         targets.in_clear = not is_loopback(service.host)
-    key, usual = asked["incident_key"], f"ACME Manager/{getattr(service, 'routing_key', '')}"  # Splunk's
+    # Splunk's
+    key = asked["incident_key"]
+    usual = f"ACME Manager/{getattr(service, 'routing_key', '')}"
     if not key or getattr(service, key) not in {None, "", usual}:
         return
     setattr(service, key, asked["incident"])
@@ -308,7 +325,8 @@ def _prepare_http() -> None:
     """Have the library for HTTP trust whom we trust, and follow only redirects that keep a message."""
     connection: Any = import_module("urllib3.connection")
     connection.connection.create_connection = hurried(connection.connection.create_connection)
-    roots, make = ssl.get_default_verify_paths(), connection.create_urllib3_context
+    roots = ssl.get_default_verify_paths()
+    make = connection.create_urllib3_context
     if system := roots.cafile or roots.capath:
         os.environ.setdefault("REQUESTS_CA_BUNDLE", system)
     connection.create_urllib3_context = lambda **options: alike(make(**options))
@@ -331,7 +349,8 @@ def main() -> None:
     log.setLevel(logging.DEBUG)
     log.propagate = False
     asset = apprise.AppriseAsset(app_id="ACME Manager", app_desc="ACME Manager", app_url="")
-    service, accepted = apprise.Apprise.instantiate(asked["url"], asset=asset), False
+    service = apprise.Apprise.instantiate(asked["url"], asset=asset)
+    accepted = False
     if service is None:
         targets.fail(
             "The URL in 'to' is not a valid Apprise URL. To post to your own service, also set signing_secret."

@@ -63,7 +63,8 @@ class MessageFailed(AcmeManagerError):
 
     def __init__(self, text: str, *, refused: bool = False, unsure: bool = False) -> None:
         super().__init__(text)
-        self.refused, self.unsure = refused, unsure
+        self.refused = refused
+        self.unsure = unsure
 
 
 class Lack(msgspec.Struct, frozen=True):
@@ -139,7 +140,8 @@ async def send_by_apprise(
         for target, one in report.failed.items()
     }
     if not report.reached:
-        refused, unsure = all(one.refused for one in failed.values()), any(one.unsure for one in failed.values())
+        refused = all(one.refused for one in failed.values())
+        unsure = any(one.unsure for one in failed.values())
         raise MessageFailed(in_words(failed.values()), refused=refused, unsure=unsure)
     return replace(report, failed=failed, in_clear=report.in_clear and "mode=insecure" not in url)
 
@@ -159,7 +161,8 @@ def in_words(lacks: Iterable[Lack]) -> str:
 
 def masked(text: str, url: str) -> str:
     """Return a text without any part of an address but its scheme, and its host unless that is a token."""
-    host, secrets = _host(url), re.sub(r"(?<=[?&;])[\w+-]+=", "", url.partition("://")[2])
+    host = _host(url)
+    secrets = re.sub(r"(?<=[?&;])[\w+-]+=", "", url.partition("://")[2])
     parts = {part for one in (secrets, unquote(secrets)) for part in re.split(r"[/:@?&=#,;+\s]+", one)}
     parts |= {unquote(found[2]) for found in _IN_PASSWORD.finditer(url)}
     for part in sorted(parts - {host}, key=len, reverse=True):

@@ -202,7 +202,8 @@ def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
 
 
 # The discovery document (OpenID Connect Discovery 1.0 sections 3 and 4).
-BASIC, POST = "client_secret_basic", "client_secret_post"
+BASIC = "client_secret_basic"
+POST = "client_secret_post"
 
 
 class Metadata(msgspec.Struct, frozen=True, kw_only=True):

@@ -62,7 +62,8 @@ class OpenIdProvider:
         wire: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         self.config = config
-        self._transport, self._clock = ProviderTransport(config, environ, wire), clock
+        self._transport = ProviderTransport(config, environ, wire)
+        self._clock = clock
         self._metadata: _Kept[Metadata] | None = None
         self._keys: _Kept[KeySet] | None = None
 
@@ -94,7 +95,8 @@ class OpenIdProvider:
                 "at the provider"
             )
         claims = await self._verified(metadata, tokens["id_token"])
-        issuer, client_id = self.config.issuer_url, self.config.client_id
+        issuer = self.config.issuer_url
+        client_id = self.config.client_id
         check_claims(claims, issuer=issuer, client_id=client_id, nonce=nonce, at=self._clock.now())
         wanted = {self.config.username_claim, self.config.groups_claim}
         missing = [name for name in wanted if claim_in(claims, name) is None]
@@ -124,7 +126,8 @@ class OpenIdProvider:
 
     async def _redeem(self, metadata: Metadata, code: str, verifier: str, redirect_uri: str) -> Mapping[str, Any]:
         """Return the tokens. Many providers accept only one way to send the secret, and don't say which."""
-        client_id, secret = self.config.client_id, self.config.client_secret
+        client_id = self.config.client_id
+        secret = self.config.client_secret
         form = {
             "grant_type": "authorization_code",
             "code": code,

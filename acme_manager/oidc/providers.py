@@ -18,7 +18,8 @@ class OpenIdProviders:
     """The provider for the current configuration."""
 
     def __init__(self, clock: Clock, wire: httpx.AsyncBaseTransport | None = None) -> None:
-        self._clock, self._wire = clock, wire
+        self._clock = clock
+        self._wire = wire
         self._last: tuple[Mapping[str, str], OpenIdProvider] | None = None
 
     def of(self, config: OidcConfig, environ: Mapping[str, str]) -> OpenIdProvider:

@@ -30,7 +30,8 @@ _issued_at = attrgetter("issued_at")
 @routes.get("/acme-clients")
 async def clients() -> Response:
     """Show the clients that wait, and the tokens whose rights they can get."""
-    viewer, settings = await find_overseer(), services().settings.config.acme_server
+    viewer = await find_overseer()
+    settings = services().settings.config.acme_server
     waiting = pending_accounts() if settings.url else ()
     return await page_or_json(
         "acme_clients.html",
@@ -76,7 +77,8 @@ class KeyUser:
     """An ACME client's account, its certificates, the latest first, and who fetched one of them last."""
 
     def __init__(self, account: str, certificates: Sequence[Certificate]) -> None:
-        self.account, self.certificates = account, sorted(certificates, key=_issued_at, reverse=True)
+        self.account = account
+        self.certificates = sorted(certificates, key=_issued_at, reverse=True)
         fetches = (fetch for one in certificates for fetch in services().fetches.of(one.id))
         self.last = max(fetches, key=attrgetter("at"), default=None)
 
@@ -86,7 +88,8 @@ async def show(viewer: Viewer, form: Form) -> Response:
     """Show the key of a token to administrators, and that of their own token to others."""
     token = _token(viewer, form["id"])
     current_request().audited = token.id
-    key, name = await acme_key_of(token), example_name(token.domains)
+    key = await acme_key_of(token)
+    name = example_name(token.domains)
     known = [
         one.filled_in(directory=key.directory, kid=key.kid, hmac_key=key.hmac_key, name=name) for one in acme_clients()
     ]
@@ -105,7 +108,8 @@ async def show(viewer: Viewer, form: Form) -> Response:
 
 def _users(token: Token) -> Sequence[KeyUser]:
     """Return the accounts that have certificates with a token's rights, the latest first."""
-    accounts, certificates = accounts_of(token), dict[str, list[Certificate]]()
+    accounts = accounts_of(token)
+    certificates = dict[str, list[Certificate]]()
     for one in services().certificates.list(Access(token.username)):
         if one.acme_account in accounts:
             certificates.setdefault(one.acme_account, []).append(one)

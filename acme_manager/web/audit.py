@@ -45,7 +45,8 @@ _ROUTINE = frozenset({"login", "login.refused", "logout", "key.read", "token.ren
 @routes.get("/audit")
 async def audit() -> Response:
     """Show the latest entries, or those that match the filters."""
-    viewer, args = await find_viewer(), current_request().args
+    viewer = await find_viewer()
+    args = current_request().args
     viewer.require_login()
     error = None
     try:
@@ -54,7 +55,8 @@ async def audit() -> Response:
     except InvalidRequest as wrong:
         if wants_json():
             raise
-        error, found = told(wrong), AuditPage(entries=(), cursor="", complete=True, back_to=0)
+        error = told(wrong)
+        found = AuditPage(entries=(), cursor="", complete=True, back_to=0)
     filters = {name: args.get(name, "") for name in ("q", "action", "actor", "object", "from", "to")}
     return await page_or_json(
         "audit.html",
@@ -75,9 +77,11 @@ async def export_matches() -> Response:
     """Return all matches as CSV; auditors can tell by its last row later whether the log is still the same."""
     viewer = await find_viewer()
     viewer.require_login()
-    query, last = _with_days(asked_for(viewer.read_access)), list[AuditRecord]()
+    query = _with_days(asked_for(viewer.read_access))
+    last = list[AuditRecord]()
     if viewer.oversees:
-        found, at = await services().audit.verify(), milliseconds(services().clock.now())
+        found = await services().audit.verify()
+        at = milliseconds(services().clock.now())
         said = "altered" if found.breaks else f"intact; digest of its end: {found.digest}"
         last.append(AuditRecord(at=at, actor=SYSTEM, action="audit.verify", detail="" if found.next else said))
     return await export(query, ExportFormat.CSV, mark=csv_mark(), last=last)
@@ -118,7 +122,8 @@ def _with_days(query: AuditSearch) -> AuditSearch:
     if query.action == _KINDS[1][0]:
         sees = query.seen or bool
         query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE and sees(entry))
-    args, zone = current_request().args, reader_zone()
+    args = current_request().args
+    zone = reader_zone()
     first, last = (moment(args.get(name, ""), zone) for name in ("from", "to"))
     since = milliseconds(first) if first else query.since
     until = milliseconds(last.astimezone(zone) + timedelta(days=1)) - 1 if last else query.until

@@ -80,7 +80,8 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
             for quoted, plain in (found.groups() for value in form.all("owners") for found in _OWNER.finditer(value)):
                 yield quoted.replace('""', '"') if quoted else plain.strip()
 
-        kind, read = form["kind"], {str: form.__getitem__, bool: form.ticked, int: form.number, tuple: many}
+        kind = form["kind"]
+        read = {str: form.__getitem__, bool: form.ticked, int: form.number, tuple: many}
         found: dict[str, Any] = {
             field.name: read[type(field.default)](field.name) for field in attrs.fields(OperationParams)
         }
@@ -131,7 +132,8 @@ async def in_words(said: Selector | OperationParams, known: Iterable[Certificate
     serials = said.serials
     more = f" and {len(serials) - _SHOWN} more" if len(serials) > _SHOWN else ""
     shown = tuple(map(typed_serial, serials[:_SHOWN]))
-    titles, turns = dict[str, str](), Checkpoints()
+    titles = dict[str, str]()
+    turns = Checkpoints()
     for one in known if shown else ():
         if (serial := plain_serial(one.serial)) in shown:
             titles[serial] = title_of(one)
@@ -169,7 +171,8 @@ def reason_in_words(reason: Reason | None) -> str:
 @routes.get("/operations")
 async def operations() -> Response:
     """Show the operations that have not ended, and the last ones that have."""
-    viewer, known = await find_overseer(), services().operations
+    viewer = await find_overseer()
+    known = services().operations
     found = known.list()
     shown = [(one, await known.progress(one)) for one in found]
     data = [await operation_record(one) for one in found]
@@ -180,7 +183,8 @@ async def operations() -> Response:
 @routes.get("/operation")
 async def operation() -> Response:
     """Show one operation, with its failures."""
-    viewer, known = await find_overseer(), services().operations
+    viewer = await find_overseer()
+    known = services().operations
     id = current_request().args.get("id", "")
     await wait_for_copy(lambda: known.get(id))
     one = known.get(id)
@@ -234,7 +238,8 @@ async def preview(viewer: Viewer, form: Form) -> Response:
 @new_page.submitted("operation.start", address="operation-start")
 async def start(_viewer: Viewer, form: Form) -> Response:
     """Start the operation if the confirmed number of certificates is still right."""
-    draft, known = Draft.read(form), services().operations
+    draft = Draft.read(form)
+    known = services().operations
     total = len((await known.survey(draft.chosen, draft.params)).left)
     if form[_TYPED].replace(",", "").replace(" ", "") != str(total):
         raise InvalidRequest(
@@ -326,7 +331,8 @@ async def _quick_page(
     )
 
 
-_labels, _owner = partial(_quick_page, "labels.html"), partial(_quick_page, "transfer.html")
+_labels = partial(_quick_page, "labels.html")
+_owner = partial(_quick_page, "transfer.html")
 
 
 @submitted(routes, "certificates-labels", anywhere=True, admin=True)

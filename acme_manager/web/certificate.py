@@ -80,7 +80,8 @@ class StoredData(msgspec.Struct, frozen=True, kw_only=True):
 @routes.get("/certificate")
 async def certificate() -> Response:
     """Show the page, or return its data to programs."""
-    viewer, known = await find_viewer(), services().certificates
+    viewer = await find_viewer()
+    known = services().certificates
     id = wanted(viewer, current_request().args)
     queued = None if wants_json() or existing(viewer, id) else services().queued_requests.get(id)
     if queued is not None and queued in visible_queue(viewer):
@@ -140,7 +141,8 @@ async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Seq
         read = {"chain": kept.chain, "versions": kept.versions, "storage": kept.wrong}
         return answer({**facts, "renewal": renewal, "attempts": attempts, **more, **read})
     shown = [_shown(one, services().clock.now()) for one in attempts]
-    endpoint, client_only = server_endpoint(), chain_is_client_only(kept.chain)
+    endpoint = server_endpoint()
+    client_only = chain_is_client_only(kept.chain)
     return await page(
         "certificate.html",
         viewer,
@@ -182,7 +184,9 @@ def _renewal_wait(viewer: Viewer, certificate: Certificate) -> str:
 
 
 async def _without_certificate(viewer: Viewer, id: CertificateId, attempts: Sequence[Mapping[str, Any]]) -> Response:
-    deleted, wrong, under_way = None, None, bool(attempts) and attempts[0].get("outcome") == RUNNING
+    deleted = None
+    wrong = None
+    under_way = bool(attempts) and attempts[0].get("outcome") == RUNNING
     try:
         deleted = None if under_way or wants_json() else await find_deleted(viewer, id)
     except StorageUnavailable as error:
@@ -192,7 +196,8 @@ async def _without_certificate(viewer: Viewer, id: CertificateId, attempts: Sequ
     if wants_json():
         named = {"owner": id.owner, "issuer": id.issuer, "domain": id.domain, "name": id.name}
         return answer({**{name: value for name, value in named.items() if value}, "attempts": attempts})
-    newest, now = None, services().clock.now()
+    newest = None
+    now = services().clock.now()
     with suppress(ValueError):  # written by a node of another version
         newest = attempt_from_json(attempts[0]) if attempts else None
     return await page(
@@ -244,7 +249,8 @@ async def _read_kept(id: CertificateId) -> StoredData:
 
 def _shown(record: Mapping[str, Any], now: datetime) -> dict[str, Any]:
     """Return a stored attempt (services/activity/attempts.py) with what a page shows of it besides."""
-    outcome, began = str(record.get("outcome", "")), moment(record.get("began"))
+    outcome = str(record.get("outcome", ""))
+    began = moment(record.get("began"))
     if outcome == RUNNING and began is not None and now >= began + STALE:
         outcome = INTERRUPTED
     tone, word = _WORDS.get(outcome, (Tone.WARN, outcome))
@@ -360,7 +366,8 @@ _FILES: Mapping[str, tuple[str, Callable[[str], str]]] = {
 @routes.get("/certificate-file")
 async def file() -> Response:
     """Return the certificate, its chain, or both (`part`), as PEM."""
-    viewer, args = await find_viewer(), current_request().args
+    viewer = await find_viewer()
+    args = current_request().args
     if (part := args.get("part", "")) not in _FILES:
         raise InvalidRequest(f"'part' must be one of {', '.join(_FILES)}", "part")
     extension, taken_from = _FILES[part]
@@ -450,7 +457,8 @@ class TimelineBar:
         def place(at: datetime) -> int:
             return round(LENGTH * life.place(at))
 
-        self.now, self.window = place(life.now), life.window and tuple(map(place, life.window))
+        self.now = place(life.now)
+        self.window = life.window and tuple(map(place, life.window))
         self.planned = life.planned and place(life.planned)
         if life.now >= life.expiry:
             self.state = "over"

@@ -244,7 +244,8 @@ async def covering(viewer: Viewer, form: Form) -> list[tuple[Certificate, float]
     for text in names_of(form):
         with suppress(InvalidRequest):  # the preflight check reports it
             names.append(parse_identifier(text))
-    now, found = services().clock.now(), await services().certificates.covering(names, viewer.read_access)
+    now = services().clock.now()
+    found = await services().certificates.covering(names, viewer.read_access)
     left = [(one, (life.end - now).total_seconds()) for one in found if (life := life_of(one))]
     return sorted((one for one in left if one[1] > 0), key=itemgetter(1), reverse=True)
 
@@ -335,13 +336,16 @@ async def request_page(viewer: Viewer, form: Form, error: BaseException | None) 
 @request_page.submitted("certificate.request")
 async def request(viewer: Viewer, form: Form) -> Response:
     """Start issuing the certificate, and go to its page, which shows the progress."""
-    owner, owners = _owner(viewer, form), services().owners
+    owner = _owner(viewer, form)
+    owners = services().owners
     if owner not in owners.all() and (complaint := owner_complaint(owner)):
         raise InvalidRequest(f"'owner' {complaint}", "owner")
     owners.check_new(owner, "owner")
     if _needs_dns_challenge(form):
         form = _with_only_dns_challenge(form, await _choices(viewer, form))
-    caller, params, purpose = viewer.acting_for(owner), params_of(form), purpose_of(form)
+    caller = viewer.acting_for(owner)
+    params = params_of(form)
+    purpose = purpose_of(form)
     try:
         id = await services().certificates.begin_request(caller, params)
     except ApprovalPending as pending:
@@ -362,7 +366,8 @@ async def dismiss(viewer: Viewer, form: Form) -> Response:
 @request_page.submitted(address="certificate-check", anywhere=True)
 async def check(viewer: Viewer, form: Form) -> Response:
     """Show the form again with the results of the preflight check. While people type, the script uses just those."""
-    choices, owner = await _choices(viewer, form), _owner(viewer, form)
+    choices = await _choices(viewer, form)
+    owner = _owner(viewer, form)
     if _needs_dns_challenge(form):
         form = _with_only_dns_challenge(form, choices)
     findings = await look_ahead(viewer, form, owner)
@@ -515,7 +520,8 @@ async def update(viewer: Viewer, form: Form) -> Response:
     """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
     present = certificate_at(viewer, form, Scope.UPDATE)
     check_basis(form, present_form(present))
-    params, caller = _params(form, present), viewer.acting_for(present.owner)
+    params = _params(form, present)
+    caller = viewer.acting_for(present.owner)
     await read_names(params)
     anew = services().certificates.made_otherwise(caller, params)
     purpose = purpose_of(form)
@@ -532,7 +538,9 @@ async def update(viewer: Viewer, form: Form) -> Response:
 async def check_update(viewer: Viewer, form: Form) -> Response:
     """Show the form again with a preview of the update. While people type, the script uses just the preview."""
     present = certificate_at(viewer, form, Scope.UPDATE)
-    caller, params, anew = viewer.acting_for(present.owner), _params(form, present), None
+    caller = viewer.acting_for(present.owner)
+    params = _params(form, present)
+    anew = None
     await read_names(params)
     with suppress(AcmeManagerError):  # the preflight check_update reports it
         anew = services().certificates.made_otherwise(caller, params)

@@ -61,14 +61,18 @@ Cell = Callable[[CatalogueEntry], Any]
 @routes.get("/certificates")
 async def certificates() -> Response:
     """Show the table, or return the records to programs: all matches, or one page if they specify a `limit`."""
-    viewer, request = await find_viewer(), current_request()
+    viewer = await find_viewer()
+    request = current_request()
     if wants_json():
         return await _records(viewer)
     try:
-        query, wrong = parse_query(request.args), None
+        query = parse_query(request.args)
+        wrong = None
     except InvalidRequest as error:
-        query, wrong = parse_query(type(request.args)()), str(error)
-    found, filters = await services().catalogue.rows(viewer.read_access, query), filters_of(request.args)
+        query = parse_query(type(request.args)())
+        wrong = str(error)
+    found = await services().catalogue.rows(viewer.read_access, query)
+    filters = filters_of(request.args)
     named = ",".join(request.args.getlist("columns"))
     columns = chosen(named or request.cookies.get(_COOKIE, ""), viewer.sees_all)
     named = ",".join(columns) if named else ""  # for links
@@ -109,7 +113,8 @@ async def _records(viewer: Viewer) -> Response:
         total = len(certificates)
     else:
         found = await services().catalogue.rows(viewer.read_access, query)
-        certificates, total = [one.certificate for one in found.rows], found.total
+        certificates = [one.certificate for one in found.rows]
+        total = found.total
     response = answer_lines(original_lines(certificates, viewer))
     response.headers["X-Total-Count"] = str(total)
     return response
@@ -151,7 +156,8 @@ def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> Catalog
     conditions = [text for text in args.getlist("condition") if text]
     if unknown := [text for text in conditions if text not in codes]:
         raise InvalidRequest(f"'condition' must be one of {', '.join(codes)}, not '{unknown[0]}'", "condition")
-    weakness, reported = args.get("weakness", ""), args.get("reported", "")
+    weakness = args.get("weakness", "")
+    reported = args.get("reported", "")
     if weakness and weakness not in WEAKNESSES:
         raise InvalidRequest(f"'weakness' must be one of {', '.join(WEAKNESSES)}", "weakness")
     if reported not in _REPORTED:
@@ -298,5 +304,6 @@ def offered(everybody: bool) -> Sequence[Column]:
 
 def chosen(text: str, everybody: bool) -> Sequence[str]:
     """Return the known columns in a comma-separated list, in our order; the default ones if there are none."""
-    wanted, there = set(text.split(",")), offered(everybody)
+    wanted = set(text.split(","))
+    there = offered(everybody)
     return [one.key for one in there if one.key in wanted] or [one.key for one in there if one.chosen]

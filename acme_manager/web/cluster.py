@@ -30,8 +30,13 @@ _TONES = {"alive": Tone.GOOD, "joining": Tone.BUSY, "suspect": Tone.WARN, "left"
 _WORKER_OF_CONFIG = "config watcher"
 _FEW = 12  # with more, names are rotated to point outwards
 _LONGEST = 16  # characters of a name; the list next to the picture has full names
-_RADIUS, _GAP, _ROOM = 92.0, 10.0, 20.0  # of the circle; from a node to its name; arc per node if there are many
-_LARGE, _SMALL = 15.0, 7.0  # of a node; the latter if there are many
+# of the circle; from a node to its name; arc per node if there are many
+_RADIUS = 92.0
+_GAP = 10.0
+_ROOM = 20.0
+# of a node; the latter if there are many
+_LARGE = 15.0
+_SMALL = 7.0
 
 
 class MemberRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,8 +64,11 @@ class ClusterState:
     """The cluster as this node sees it now. `needed` of `votes` voters are a majority, and `there` are alive."""
 
     def __init__(self) -> None:
-        cluster, watch = services().cluster, services().node_watch
-        known, statistics, trouble = cluster.members(), cluster.statistics(), trouble_of(cluster)
+        cluster = services().cluster
+        watch = services().node_watch
+        known = cluster.members()
+        statistics = cluster.statistics()
+        trouble = trouble_of(cluster)
         self.leader = cluster.leader()
         self.why_not = "" if trouble is None else str(trouble)  # why nothing can be written
         self.term = statistics.get("leader_term") or 0
@@ -79,16 +87,21 @@ class ClusterState:
         ]
         unknown = voters - {one.name for one in shown}
         shown += [MemberRow(name=name, state="missing") for name in sorted(unknown)]
-        self.votes, self.there = len(voters), sum(one.voter and one.state == "alive" for one in shown)
-        self.needed, self.members = len(voters) // 2 + 1, shown
+        self.votes = len(voters)
+        self.there = sum(one.voter and one.state == "alive" for one in shown)
+        self.needed = len(voters) // 2 + 1
+        self.members = shown
 
 
 @routes.get("/cluster")
 async def cluster() -> Response:
     """Show the page, or return to programs what `/ring` does, with this node's statistics."""
-    viewer, known = await find_viewer(), services()
-    seen, statistics = ClusterState(), known.cluster.statistics()
-    worker_runs, now = known.worker_runs.all(), known.clock.now()
+    viewer = await find_viewer()
+    known = services()
+    seen = ClusterState()
+    statistics = known.cluster.statistics()
+    worker_runs = known.worker_runs.all()
+    now = known.clock.now()
     configurations = {one.configuration for one in seen.members if one.configuration and not one.gone}
     data = ring_record() | {"statistics": statistics}
     if viewer.sees_all:
@@ -175,14 +188,16 @@ class RingPicture:
     def __init__(self, nodes: Sequence[MemberRow]) -> None:
         self.many = len(nodes) > _FEW
         radius, self.size = (max(_RADIUS, len(nodes) * _ROOM / math.tau), _SMALL) if self.many else (_RADIUS, _LARGE)
-        self.radius, edge = round(radius, 1), radius + self.size
+        self.radius = round(radius, 1)
+        edge = radius + self.size
         self.spots = [Spot(node, at / len(nodes), radius, self.size, self.many) for at, node in enumerate(nodes)]
         # The length of a node's text, about: it is on one line if there are many nodes, else on two.
         texts = [(len(spot.name), len(spot.words)) for spot in self.spots]
         lengths = (7.8 * (name + 1 + words) if self.many else 10.0 * max(name, words) for name, words in texts)
         across = top = bottom = edge + _GAP + max(lengths, default=0)
         if not self.many:
-            top, bottom = edge + _GAP + 32, max([edge, *(spot.text_y + 24 for spot in self.spots)])
+            top = edge + _GAP + 32
+            bottom = max([edge, *(spot.text_y + 24 for spot in self.spots)])
         self.left, self.top, self.width, self.height = map(round, (-across, -top, 2 * across, top + bottom))
         self.sentence = describe(nodes)
 
@@ -207,19 +222,29 @@ class Spot:
 
     def __init__(self, node: MemberRow, part: float, radius: float, size: float, many: bool) -> None:
         angle = part * math.tau  # from the top, clockwise
-        right, up = math.sin(angle), math.cos(angle)
-        far, left_half = radius + size + _GAP, right < -0.01
-        self.node, self.shape, self.name = node, _SHAPES.get(node.state, "circle"), shortened(node.name, _LONGEST)
-        self.anchor, self.turned = "end" if left_half else "start", ""  # of the text, as SVG has them
-        lift, text_x = 0.0, right * far
+        right = math.sin(angle)
+        up = math.cos(angle)
+        far = radius + size + _GAP
+        left_half = right < -0.01
+        self.node = node
+        self.shape = _SHAPES.get(node.state, "circle")
+        self.name = shortened(node.name, _LONGEST)
+        # of the text, as SVG has them
+        self.anchor = "end" if left_half else "start"
+        self.turned = ""
+        lift = 0.0
+        text_x = right * far
         if many:
             degrees = math.degrees(angle) - 90 + (180 if left_half else 0)
             self.turned = f"rotate({degrees:.1f} {right * far:.1f} {-up * far:.1f})"
         elif abs(right) < 0.2:
-            self.anchor, lift = "middle", -18.0 if up > 0 else 12.0
+            self.anchor = "middle"
+            lift = -18.0 if up > 0 else 12.0
         else:  # right next to the node: text of any length must not cover it
             text_x = right * radius + math.copysign(size + _GAP + 4, right)
-        self.x, self.y = round(right * radius, 1), round(-up * radius, 1)
-        self.text_x, self.text_y = round(text_x, 1), round(-up * far + lift, 1)
+        self.x = round(right * radius, 1)
+        self.y = round(-up * radius, 1)
+        self.text_x = round(text_x, 1)
+        self.text_y = round(-up * far + lift, 1)
         said = {"leader": node.leads, node.state: node.state != "alive", "not a voter": not node.voter}
         self.words = ", ".join(word for word, applies in said.items() if applies)

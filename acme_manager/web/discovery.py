@@ -145,7 +145,8 @@ async def finding(viewer: Viewer, form: Form, error: BaseException | None) -> Re
     viewer.require_login()
     one = await services().sightings.get(viewer.read_access, form["id"])
     (main, *others), issuers = one.names, list(services().settings.issuers)
-    issuer, key_type = issuers[0] if len(issuers) == 1 else _ISSUER, key_type_for(one.about.encryption)
+    issuer = issuers[0] if len(issuers) == 1 else _ISSUER
+    key_type = key_type_for(one.about.encryption)
     wanted = Certificate(domain=main, issuer=issuer, san=",".join(others), key_type=key_type)
     return await page(
         "finding.html",
@@ -168,7 +169,8 @@ async def leave(viewer: Viewer, form: Form) -> Response:
     is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
     access = Access(viewer.owner, viewer.names) if is_member else viewer.read_access
     one = await services().sightings.get(access, form["id"])
-    request, until = current_request(), moment(form["until"], UTC)
+    request = current_request()
+    until = moment(form["until"], UTC)
     request.audited = one.about.names
     viewer.require(Scope.UPDATE, viewer.owner, one.about.names)
     request.note_change(f"{form['why']}, until {form['until']}")

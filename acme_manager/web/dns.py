@@ -53,13 +53,16 @@ async def dns() -> Response:
 
 
 async def _page(viewer: Viewer) -> Response:
-    known, q = services(), current_request().args.get("q", "")
-    config, solvers = known.settings.config, known.request_choices.dns
+    known = services()
+    q = current_request().args.get("q", "")
+    config = known.settings.config
+    solvers = known.request_choices.dns
     infos = sorted(solvers.providers(), key=_name)
     providers = [_provider(one, config.environ, viewer) for one in infos if one.tier is not Tier.OWN]
     sources = {one["name"]: one["source"] for one in providers}
     sources |= {one.name: "plugin" for one in config.common.plugins if one.type == DNS}
-    sets, usable = sorted(config.dns_credentials.values(), key=_name), issuers_of(viewer.token)
+    sets = sorted(config.dns_credentials.values(), key=_name)
+    usable = issuers_of(viewer.token)
     overview = await known.catalogue.overview(viewer.read_access)
     troubles = [one for one in grouped(overview) if one.condition.remedy is Remedy.DNS]
     data: dict[str, Any] = {
@@ -76,7 +79,8 @@ async def _page(viewer: Viewer) -> Response:
         "known": [one for one in providers if _fits(one, q)],
     }
     if viewer.oversees:
-        lookup, others = Lookup(config.dns), Lookup(attrs.evolve(config.dns, zones={}))
+        lookup = Lookup(config.dns)
+        others = Lookup(attrs.evolve(config.dns, zones={}))
         data |= {
             "zones": [*(_zone(name, lookup) for name in sorted(config.dns.zones)), _zone("", others)],
             "changes": changes_of(solvers),
@@ -179,7 +183,9 @@ def _default(
 
 def _plugin(one: PluginFacts, viewer: Viewer) -> Facts:
     """Return a configured plugin; owners only see DNS plugins, which they can use by name."""
-    plugin, said, run = one.plugin, one.description, one.last_run
+    plugin = one.plugin
+    said = one.description
+    run = one.last_run
     shown: Facts = {"name": plugin.name, "type": plugin.type, "summary": said.summary if said else ""}
     if viewer.oversees:
         shown |= {
@@ -245,7 +251,9 @@ def credentials_for(zone: str, provider: str) -> str:
 @submitted(routes, "dns-test", "dns.test", admin=True)
 async def test(viewer: Viewer, form: Form) -> Response:
     """Write a record for a domain, see it, and remove it; show each step, and what went wrong."""
-    known, steps, error = services(), list[str](), ""
+    known = services()
+    steps = list[str]()
+    error = ""
     _, provider = split_method(form["provider"])
     domain = parse_identifier(bare_name(form["domain"])).base
     current_request().audited = f"{provider}:{domain}"

@@ -152,7 +152,10 @@ class form_page:  # noqa: N801 it is used as a decorator
     show: Show
 
     def __init__(self, routes: Blueprint, address: str, *, admin: bool = False, kept: bool = False) -> None:
-        self.routes, self.address, self.admin, self.kept = routes, address, admin, kept
+        self.routes = routes
+        self.address = address
+        self.admin = admin
+        self.kept = kept
 
     def __call__(self, show: Show) -> form_page:
         """Have it shown by that function."""
@@ -166,7 +169,8 @@ class form_page:  # noqa: N801 it is used as a decorator
 
     def submitted(self, action: str = "", *, address: str = "", anywhere: bool = False) -> Callable[[Handler], View]:
         """Have a handler process what is sent to the page, or to another address from it. See `submitted` below."""
-        again, filled = None if anywhere else self.show, self.address if self.kept else ""
+        again = None if anywhere else self.show
+        filled = self.address if self.kept else ""
         address = address or self.address
         return submitted(self.routes, address, action, again, admin=self.admin, anywhere=anywhere, filled=filled)
 
@@ -200,7 +204,8 @@ def submitted(
             except (NotAuthenticated, FormOutdated):
                 if filled:
                     form = await read_fields()  # noqa: ASYNC120 not needed when cancelled
-                    g.go_on_at, g.left_out = _filled_in(filled, form), form.complaints
+                    g.go_on_at = _filled_in(filled, form)
+                    g.left_out = form.complaints
                 raise
             if filled:
                 g.instead = _filled_in(filled, form)

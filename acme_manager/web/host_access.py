@@ -1,4 +1,4 @@
-"""The facts that instructions for hosts depend on: how hosts reach this server, and what a certificate is for."""
+"""Provides the inputs of the host setup instructions: how hosts reach this server, and a certificate's key usage."""
 
 from __future__ import annotations
 
@@ -21,8 +21,12 @@ def server_endpoint() -> ServerEndpoint:
     """Return how a host reaches this server on the path that the current request has taken."""
     tls = cast("Tls | None", current_app.extensions.get(TLS))
     # Behind a proxy that terminates TLS, the proxy presents the client certificate.
-    required = tls is not None and tls.requires_client_certificate and not current_request().is_proxied
-    return ServerEndpoint(url=server_address(), pin=shown_key(), requires_client_certificate=required)
+    requires_client_certificate = (
+        tls is not None and tls.requires_client_certificate and not current_request().is_proxied
+    )
+    return ServerEndpoint(
+        url=server_address(), pin=shown_key(), requires_client_certificate=requires_client_certificate
+    )
 
 
 def chain_is_client_only(chain: Sequence[Link]) -> bool:

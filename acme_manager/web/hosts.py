@@ -1,9 +1,11 @@
-"""`/ui/hosts`: what each host has and serves, by its last report, until somebody dismisses or removes it.
+"""The pages that list, add and remove hosts.
 
-The latter ends what lets it in. Machines with one name are told apart by what they fetch.
+`/ui/hosts` shows the certificates that each host has and serves according to its last report, until the host is
+dismissed or removed. Removing a host revokes its token. Machines that share a name are distinguished by their
+certificate downloads.
 
-`/ui/host-add` has one line that sets up a host with a certificate, and shows live how far its hosts are. Behind the
-line is a script (install_scripts.py), which hands over to the agent's `setup`.
+`/ui/host-add` generates the install command for a certificate, and shows the progress of its hosts live. The command
+fetches a script (install_scripts.py), which runs the agent's `setup`.
 """
 
 from __future__ import annotations
@@ -50,40 +52,43 @@ from acme_manager.web.viewer import Viewer, find_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
-_SHOWN, _LISTED = 3, 50  # certificates of a host: those that are always visible, and those that can be opened
+# Certificates per host: how many are always visible, and how many the expanded list has.
+_SHOWN = 3
+_LISTED = 50
 _TICKED = "machine"
 
 
 @routes.get("/hosts")
 async def hosts() -> Response:
-    """Show the page, or return all matches to programs."""
-    viewer, args = await find_viewer(), current_request().args
+    """Show the Hosts page, or return all matching hosts as JSON."""
+    viewer = await find_viewer()
+    args = current_request().args
     words = words_in(args.get("q", ""))
-    everything = await services().hosts.all(viewer.read_access)
+    all_hosts = await services().hosts.all(viewer.read_access)
     offered_version = services().agent_packages.version()
     is_outdated = partial(_is_outdated, offered_version or __version__)
-    found = [host for host in everything if fits(words, _haystack(host, outdated=is_outdated(host)))]
+    matching_hosts = [host for host in all_hosts if fits(words, _haystack(host, outdated=is_outdated(host)))]
     if wants_json():
-        return answer_list(found)
+        return answer_list(matching_hosts)
     return await page(
         "hosts.html",
         viewer,
-        **part_of(found),
+        **part_of(matching_hosts),
         most=(_SHOWN, _LISTED),
-        silent=sum(one.silent and one.gone and may_change(viewer, one.owner) for one in everything),
-        may_change=lambda one: may_change(viewer, one.owner),
-        machines_of=lambda host: sum(  # with a token of their own, that report as this host
-            len(services().host_codes.behind(one)) for one in services().reports.of_host(host.owner, host.name)
+        silent=sum(host.silent and host.gone and may_change(viewer, host.owner) for host in all_hosts),
+        may_change=lambda host: may_change(viewer, host.owner),
+        machines_of=lambda host: sum(  # the machines that report as this host with a token of their own
+            len(services().host_codes.behind(report)) for report in services().reports.of_host(host.owner, host.name)
         ),
         unheard=_unheard(viewer, words),
         is_outdated=is_outdated,
         endpoint=server_endpoint(),
-        upgrade=_upgrade_advice(sum(is_outdated(host) and not host.silent for host in everything), offered_version),
+        upgrade=_upgrade_advice(sum(is_outdated(host) and not host.silent for host in all_hosts), offered_version),
     )
 
 
 class UpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
-    """What the page says about agent upgrades. `command` is empty if this server can't offer one."""
+    """The agent upgrade notice on the Hosts page. `command` is empty if this server can't offer an upgrade."""
 
     outdated_hosts: int
     version: str
@@ -109,85 +114,99 @@ def _upgrade_advice(outdated_hosts: int, offered_version: str) -> UpgradeAdvice:
 
 
 def _unheard(viewer: Viewer, words: Words) -> Sequence[Machine]:
-    """Return machines that were let in, and have not reported: somebody may have used a code that is not theirs."""
-    found = services().host_codes.unheard(services().reports.all().values()) if viewer.oversees else ()
-    return [Machine(one) for one in found if fits(words, searchable(f"{host_of(one)} {one.username}"))][:ROWS]
+    """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
+    tokens = services().host_codes.unheard(services().reports.all().values()) if viewer.oversees else ()
+    return [Machine(token) for token in tokens if fits(words, searchable(f"{host_of(token)} {token.username}"))][:ROWS]
 
 
 def _haystack(host: Host, *, outdated: bool) -> str:
-    labels = {USES[one.use] for one in host.certificates}
+    labels = {USES[certificate.use] for certificate in host.certificates}
     if outdated:
         labels.add("outdated agent")
     if host.silent:
         labels.update(("offline", SILENT))
-    if any(one.shown_as.old and one.tone is Tone.BAD for one in host.certificates):
+    if any(certificate.shown_as.old and certificate.tone is Tone.BAD for certificate in host.certificates):
         labels.add("expired on host")
     texts = (host.name, host.owner, host.version, *labels, *host.senders)
-    return searchable(" ".join((*texts, *(one.title for one in host.certificates))))
+    return searchable(" ".join((*texts, *(certificate.title for certificate in host.certificates))))
 
 
 def may_change(viewer: Viewer, owner: str) -> bool:
-    """Return whether the viewer may change an owner's hosts: not who sees only some of their certificates."""
+    """Return whether the viewer may change an owner's hosts, which requires access to all of its certificates."""
     return viewer.session is not None and viewer.may(Scope.UPDATE, owner) and not viewer.write_access.limited
 
 
 @submitted(routes, "hosts-dismiss", "host.dismiss")
 async def dismiss(viewer: Viewer, form: Form) -> Response:
-    """Dismiss a host that reports no longer, or all that are silent."""
-    owner, name, reports = form.sent.get("owner", ""), form.sent.get("host", ""), services().reports
+    """Remove one offline host from the list, or all offline hosts if the form names none."""
+    owner = form.sent.get("owner", "")
+    name = form.sent.get("host", "")
+    reports = services().reports
     current_request().audited = f"{owner}/{name}" if name else "silent hosts"
     if name and viewer.sees(owner):
         viewer.require(Scope.UPDATE, owner, current_request().audited)
-    found = reports.of_host(owner, name) if name else list(filter(services().hosts.is_gone, reports.silent()))
-    found = [one for one in found if may_change(viewer, one.owner)]
-    if not found:
+    host_reports = reports.of_host(owner, name) if name else list(filter(services().hosts.is_gone, reports.silent()))
+    host_reports = [report for report in host_reports if may_change(viewer, report.owner)]
+    if not host_reports:
         raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
-    if not all(map(services().hosts.is_gone, found)):
+    if not all(map(services().hosts.is_gone, host_reports)):
         raise InvalidRequest(
             f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
             " revoked",
             "host",
         )
-    await services().host_records.dismiss(found)
+    await services().host_records.dismiss(host_reports)
     return go_to("hosts", said="dismissed-host")
 
 
 @submitted(routes, "hosts-redeliver", "host.redeliver")
 async def redeliver(viewer: Viewer, form: Form) -> Response:
-    """Have a destination get its certificates again, whatever its agent waits for."""
-    owner, name = form["owner"], form["host"]
+    """Make the agent redeploy a deployment target's certificates, regardless of any backoff."""
+    owner = form["owner"]
+    name = form["host"]
     current_request().audited = f"{owner}/{name}"
     if viewer.sees(owner):
         viewer.require(Scope.UPDATE, owner, current_request().audited)
-    found = [one for one in services().reports.of_host(owner, name) if one.report.redelivers]
-    if not (found and may_change(viewer, owner)):
+    reports = [report for report in services().reports.of_host(owner, name) if report.report.redelivers]
+    if not (reports and may_change(viewer, owner)):
         raise NotFound(
             f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
         )
-    services().reports.redeliver(*found)
+    services().reports.redeliver(*reports)
     return go_to("hosts", said="redelivering")
 
 
 class Machine:
-    """A machine that was let in: its token, what that reaches, and who has fetched that with it, the latest first.
+    """An enrolled machine: its token, the certificates that the token covers, and their downloads, latest first.
 
-    Of other tokens, only the owner and the purpose are shown: they may reach thousands.
+    For a token that belongs to no host, only the owner and purpose are shown: it may cover thousands of certificates.
     """
 
     def __init__(self, token: Token) -> None:
-        self.token, by = token, f"token {token.id}"
+        self.token = token
+        actor = f"token {token.id}"
         self.certificates = services().certificates.list(token.write_access) if host_of(token) else ()
-        found = (one for each in self.certificates for one in services().fetches.of(each.id) if one.by == by)
-        self.fetches = [*{one.address: one for one in sorted(found, key=lambda one: one.at)}.values()][::-1]
-        self.value = f"{token.id}:{mark(token)}"  # in a form: nobody removes what somebody has replaced meanwhile
+        token_fetches = [
+            fetch
+            for certificate in self.certificates
+            for fetch in services().fetches.of(certificate.id)
+            if fetch.by == actor
+        ]
+        token_fetches.sort(key=lambda fetch: fetch.at)
+        latest_by_address = {fetch.address: fetch for fetch in token_fetches}
+        self.fetches = list(reversed(latest_by_address.values()))
+        # The checkbox value includes the token's version, so a token that was replaced meanwhile is not revoked.
+        self.value = f"{token.id}:{mark(token)}"
 
 
 @form_page(routes, "host-remove")
 async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show what ends, and ask for confirmation: the machines that report as a host, or that whose token has the ID."""
+    """Ask for confirmation before revoking the machines that report as a host, or the machine with a token ID."""
     viewer.require_manager(viewer.owner)
-    id, owner, host = form["id"], form.sent.get("owner", ""), form.sent.get("host", "")
-    tokens = [one for one in (services().tokens.get(id),) if host_of(one)] if id else []
+    token_id = form["id"]
+    owner = form.sent.get("owner", "")
+    host = form.sent.get("host", "")
+    tokens = [token for token in (services().tokens.get(token_id),) if host_of(token)] if token_id else []
     for report in services().reports.of_host(owner, host):
         tokens += services().host_codes.behind(report)
     if not (tokens and viewer.manages(tokens[0].username)):
@@ -200,8 +219,8 @@ async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Respon
         viewer,
         host=host or host_of(tokens[0]),
         owner=tokens[0].username,
-        id=id,
-        machines=[Machine(one) for one in tokens],
+        id=token_id,
+        machines=[Machine(token) for token in tokens],
         failure=error,
     )
 
@@ -210,27 +229,28 @@ async def ask(viewer: Viewer, form: Form, error: BaseException | None) -> Respon
 async def remove(viewer: Viewer, form: Form) -> Response:
     """Revoke the tokens of the chosen machines."""
     viewer.require_manager(viewer.owner)
-    request, ticked = current_request(), (one.rpartition(":") for one in form.all(_TICKED))
-    chosen = {id: seen for id, _, seen in ticked}
-    request.audited = ", ".join(chosen)
-    tokens = [services().tokens.get(id) for id in chosen]
-    if not tokens or not all(viewer.manages(one.username) for one in tokens):
+    request = current_request()
+    checkbox_values = (value.rpartition(":") for value in form.all(_TICKED))
+    versions_by_token_id = {token_id: version for token_id, _, version in checkbox_values}
+    request.audited = ", ".join(versions_by_token_id)
+    tokens = [services().tokens.get(token_id) for token_id in versions_by_token_id]
+    if not tokens or not all(viewer.manages(token.username) for token in tokens):
         raise InvalidRequest("select at least one machine", _TICKED)
     form.require_typed(tokens[0].username)
-    await revoke_noted(tokens, known=chosen)
-    request.action = None  # each has an entry
+    await revoke_noted(tokens, known=versions_by_token_id)
+    request.action = None  # each revoked token already has its own audit entry
     return go_to("hosts", said="host-removed")
 
 
-_MOST_OFFERED = 500  # certificates to choose from
-_MOST_SHOWN = 10  # hosts
+_MOST_OFFERED = 500
+_MOST_SHOWN = 10
 _AGAIN = "Fix the problem, then run the same install command again."
 _LOG = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
 _UNKNOWN = "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
 
 
 class HostArrival(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a host is, and what to do if something is in the way."""
+    """The progress of a host's setup, with advice if the setup is blocked."""
 
     host: str
     tone: Tone
@@ -240,8 +260,9 @@ class HostArrival(msgspec.Struct, frozen=True, kw_only=True):
 
 @routes.get("/host-add")
 async def choose() -> Response:
-    """Offer the certificates that a host can get, or show the hosts of the chosen one."""
-    viewer, key = await find_viewer(), current_request().args.get("certificate", "")
+    """Offer the certificates that a host can get, or show the hosts of the selected certificate."""
+    viewer = await find_viewer()
+    key = current_request().args.get("certificate", "")
     if not viewer.auditor:
         viewer.require_manager(viewer.owner)
     return await _page(viewer, _find(viewer, key) if key else None, id=current_request().args.get("line", ""))
@@ -250,7 +271,10 @@ async def choose() -> Response:
 @routes.post("/host-add")
 @recorded_as("host.invite")
 async def make_line() -> Response:
-    """Make a code, and show the command with it this once. Any node does that: the command has its address and key."""
+    """Create an enrollment token, and show the install command once.
+
+    Any node can do this, because the command contains that node's address and key pin.
+    """
     viewer, form = await read_form()
     viewer.require_manager(viewer.owner)
     form.refuse_private_keys()
@@ -258,8 +282,8 @@ async def make_line() -> Response:
     current_request().audited = certificate.key
     services().authorization.check(viewer.acting_for(certificate.owner), certificate)
     code, expires = await services().host_codes.make(certificate, actor=viewer.actor, actor_purpose=viewer.purpose)
-    line = install_command(code)
-    return await _page(viewer, certificate, line, expires, id=code.host_id)
+    command = install_command(code)
+    return await _page(viewer, certificate, command, expires, id=code.host_id)
 
 
 def _find(viewer: Viewer, key: str) -> Certificate:
@@ -274,11 +298,11 @@ async def _page(
     *,
     id: str = "",
 ) -> Response:
-    """Show the page; `id` is that of the last line's code, whose host may have said what is in the way."""
-    host, trouble = await services().host_codes.trouble(id) if id else ("", "")
-    stuck = [HostArrival(host=host, tone=Tone.WARN, state=trouble, advice=_AGAIN)] if trouble else []
+    """Render the page. `id` identifies the last command's enrollment token, whose host may have reported an error."""
+    host, setup_error = await services().host_codes.trouble(id) if id else ("", "")
+    blocked_hosts = [HostArrival(host=host, tone=Tone.WARN, state=setup_error, advice=_AGAIN)] if setup_error else []
     offered = () if certificate else services().host_codes.offered(viewer.read_access, _MOST_OFFERED)
-    choices = ((one.key, f"{title_of(one)}, {one.issuer}, {one.owner}") for one in offered)
+    choices = ((choice.key, f"{title_of(choice)}, {choice.issuer}, {choice.owner}") for choice in offered)
     return await page(
         "host_add.html",
         viewer,
@@ -293,26 +317,29 @@ async def _page(
         endpoint=server_endpoint(),
         with_key_on_host=0 if certificate else services().host_codes.count_with_key_on_host(viewer.read_access),
         id=id,
-        arrivals=[*stuck, *islice(_arrivals(certificate), _MOST_SHOWN)] if certificate else (),
+        arrivals=[*blocked_hosts, *islice(_arrivals(certificate), _MOST_SHOWN)] if certificate else (),
     )
 
 
 def _arrivals(certificate: Certificate) -> Iterator[HostArrival]:
-    """Yield the hosts that have the certificate, or are about to get it, the latest first."""
+    """Yield the status of each host that has the certificate or is about to get it, latest first."""
     reports = services().reports.of(certificate.id)
     for token in services().tokens.list():
-        waits = host_of(token) and token.username == certificate.owner and token.write_access.covers(certificate)
-        if waits and not any(is_from(report, token) for report, _ in reports):
-            advice, state = f"{_LOG}. {_UNKNOWN}", "agent installed, fetching the certificate"
+        is_enrolled_for_certificate = (
+            host_of(token) and token.username == certificate.owner and token.write_access.covers(certificate)
+        )
+        if is_enrolled_for_certificate and not any(is_from(report, token) for report, _ in reports):
+            advice = f"{_LOG}. {_UNKNOWN}"
+            state = "agent installed, fetching the certificate"
             yield HostArrival(host=host_of(token), tone=Tone.BUSY, state=state, advice=advice)
-    heard = (one for one in reports if not services().reports.is_silent(one[0], one[1:]))
-    for report, installed in sorted(heard, key=lambda one: -one[0].at):
-        one = _arrival(report.report.host, installed, certificate)
-        ago = services().clock.now() - from_milliseconds(report.reported(installed))
-        if ago > QUIET:
-            state = f"last seen {span(ago.total_seconds())} ago: {one.state.removesuffix(' ✓')}"
-            one = replace(one, tone=Tone.QUIET, state=state, advice=_LOG)
-        yield one
+    online_reports = (entry for entry in reports if not services().reports.is_silent(entry[0], entry[1:]))
+    for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
+        status = _arrival(report.report.host, installed, certificate)
+        report_age = services().clock.now() - from_milliseconds(report.reported(installed))
+        if report_age > QUIET:
+            state = f"last seen {span(report_age.total_seconds())} ago: {status.state.removesuffix(' ✓')}"
+            status = replace(status, tone=Tone.QUIET, state=state, advice=_LOG)
+        yield status
 
 
 def _arrival(host: str, installed: Installed, certificate: Certificate) -> HostArrival:

@@ -1,8 +1,7 @@
-"""`/ui/inventory`: CAs, keys and lifetimes in use, and weaknesses. Every figure links to the table.
+"""The Insights page, `/ui/inventory`: the CAs, keys and lifetimes in use, and their weaknesses.
 
-`/ui/fleet` is the whole fleet in one picture, with a cell for each certificate. What expires first is on the left.
-
-A picture of pixels stays light with a hundred thousand cells, and needs no script. The browser enlarges them to fit.
+Every figure links to the certificate table. `/ui/fleet` is a heatmap of all certificates, one cell each, ordered by
+expiry from the left. As a bitmap, it stays small with 100,000 cells and needs no script. The browser scales it to fit.
 """
 
 from __future__ import annotations
@@ -31,99 +30,112 @@ from acme_manager.web.viewer import Viewer, find_viewer
 
 routes = Blueprint("ui_fleet", __name__, url_prefix="/ui")
 
-AHEAD = 90  # days that the picture can look ahead
+AHEAD = 90
 _DAY = 86400.0
-_FEW = 2000  # certificates that can be told apart
-_SHAPE = 16  # times as wide as high
+_FEW = 2000  # with more certificates, each cell is a single pixel
+_SHAPE = 16  # width to height
 _COLOURS = {
     Tone.BAD: 0xD1343A,
     Tone.WARN: 0xE0A030,
     Tone.BUSY: 0x8F63D8,
     Tone.QUIET: 0x8A93A0,
     Tone.GOOD: 0x3FA66A,
-}  # on light and dark
+}  # legible in the light and the dark theme
 _TONES = list(_COLOURS)
 
 
 class Fleet(msgspec.Struct, frozen=True):
-    """The shape of the picture for so many certificates. Cells go from top to bottom, then from left to right."""
+    """The grid of the heatmap for `total` certificates. Cells run from top to bottom, then from left to right."""
 
     total: int
 
     @property
     def rows(self) -> int:
-        """How many cells are above each other."""
+        """The height of the grid, in cells."""
         return max(1, round(math.sqrt(self.total / _SHAPE)))
 
     @property
     def columns(self) -> int:
-        """How many are beside each other."""
+        """The width of the grid, in cells."""
         return math.ceil(self.total / self.rows)
 
 
 @routes.get("/fleet")
 async def fleet() -> Response:
-    """Return the picture, as it is or as it is planned to be in `ahead` days."""
-    viewer, now = await find_viewer(), services().clock.now().timestamp()
-    rows, ahead = await services().catalogue.by_expiry(viewer.read_access), min(AHEAD, queried_number("ahead"))
-    turns, cells = Checkpoints(), bytearray()
+    """Return the heatmap for now, or as projected for `ahead` days from now."""
+    viewer = await find_viewer()
+    now = services().clock.now().timestamp()
+    rows = await services().catalogue.by_expiry(viewer.read_access)
+    days_ahead = min(AHEAD, queried_number("ahead"))
+    checkpoints = Checkpoints()
+    cells = bytearray()
     for row in rows:
-        cells.append(_TONES.index(_planned(row, now + ahead * _DAY) if ahead else row.tone))
-        await turns.take()
+        cells.append(_TONES.index(_planned(row, now + days_ahead * _DAY) if days_ahead else row.tone))
+        await checkpoints.take()
     return Response(png(cells, Fleet(len(rows))), content_type="image/png")
 
 
 @routes.get("/fleet-part")
 async def part() -> Response:
-    """Lead to the certificate in a cell, or to the table with those from the `first` to the `last` cell."""
+    """Redirect to the certificate in one cell, or to the table filtered to the cells from `first` to `last`."""
     viewer = await find_viewer()
     rows = await services().catalogue.by_expiry(viewer.read_access)
     first, last = sorted((queried_number("first"), queried_number("last")))
-    found = rows[first : last + 1]
-    if len(found) == 1:
-        return go_to(of_certificate(found[0].certificate))
-    ends = [rfc3339(datetime.fromtimestamp(one.expires, UTC)) for one in found[:1] + found[-1:] if one.expires < NEVER]
-    return go_to("certificates", sort="expires", expires="/".join(ends))
+    selected = rows[first : last + 1]
+    if len(selected) == 1:
+        return go_to(of_certificate(selected[0].certificate))
+    expiry_range = [
+        rfc3339(datetime.fromtimestamp(row.expires, UTC)) for row in selected[:1] + selected[-1:] if row.expires < NEVER
+    ]
+    return go_to("certificates", sort="expires", expires="/".join(expiry_range))
 
 
 def png(cells: bytes | bytearray, shape: Fleet) -> bytes:
-    """Return a picture (PNG, ISO/IEC 15948) of cells, each the number of a colour: with gaps, if there are few."""
-    empty, (size, gap) = bytes([len(_TONES)]), (8, 1) if shape.total < _FEW else (1, 0)  # in pixels
-    cells, width = cells.ljust(shape.rows * shape.columns, empty), shape.columns * size
-    lines = []
+    """Encode cells, each a palette index, as PNG (ISO/IEC 15948). A small heatmap has gaps between its cells."""
+    empty = bytes([len(_TONES)])
+    # Both sizes are in pixels.
+    if shape.total < _FEW:
+        size = 8
+        gap = 1
+    else:
+        size = 1
+        gap = 0
+    cells = cells.ljust(shape.rows * shape.columns, empty)
+    width = shape.columns * size
+    scanlines = []
     for row in range(shape.rows):
         line = b"".join(bytes([cell]) * (size - gap) + empty * gap for cell in cells[row :: shape.rows])
-        lines += [b"\0" + line] * (size - gap) + [b"\0" + empty * width] * gap
-    colours = b"".join(colour.to_bytes(3, "big") for colour in (*_COLOURS.values(), 0))
+        scanlines += [b"\0" + line] * (size - gap) + [b"\0" + empty * width] * gap
+    palette = b"".join(color.to_bytes(3, "big") for color in (*_COLOURS.values(), 0))
     return b"\x89PNG\r\n\x1a\n" + b"".join(
         struct.pack(">I", len(data)) + name + data + struct.pack(">I", zlib.crc32(name + data))
         for name, data in (
             (b"IHDR", struct.pack(">IIBBBBB", width, shape.rows * size, 8, 3, 0, 0, 0)),
-            (b"PLTE", colours),
+            (b"PLTE", palette),
             (b"tRNS", b"\xff" * len(_TONES) + b"\0"),
-            (b"IDAT", zlib.compress(b"".join(lines))),
+            (b"IDAT", zlib.compress(b"".join(scanlines))),
             (b"IEND", b""),
         )
     )
 
 
 def _planned(row: CatalogueRow, at: float) -> Tone:
-    """Return what a certificate is at a later time, if all goes on as it is: busy on the day of a renewal."""
+    """Return a certificate's severity at a future time if nothing changes. It is BUSY on the day of a renewal."""
     if row.tone.wrong:
         return Tone.BAD if row.expires <= at else row.tone
-    renewals = max(_DAY, (row.due - row.issued))  # from one to the next
-    if at >= row.due and (at - row.due) % renewals < _DAY:
+    renewal_interval = max(_DAY, (row.due - row.issued))
+    if at >= row.due and (at - row.due) % renewal_interval < _DAY:
         return Tone.BUSY
     return Tone.GOOD if row.seen else Tone.QUIET
 
 
-_CAPITALS = {one: one.capitalize() for one in LIFETIMES}
+_CAPITALS = {lifetime: lifetime.capitalize() for lifetime in LIFETIMES}
 
 
 class CountGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts by one property.
+    """Certificate counts by one property, such as the issuer.
 
-    `filter` is the table's filter for it (certificates.py), `nothing` the label of an empty value.
+    `filter` names the matching filter of the table (certificates.py). `nothing` is the label of an empty value.
     """
 
     title: str
@@ -134,7 +146,7 @@ class CountGroup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lines(self) -> list[tuple[str, int, Mapping[str, str]]]:
-        """For each value its label, the count, and the table's filter."""
+        """The label, count and table filter of each value."""
         return [
             (self.words.get(value, value) or self.nothing, number, {self.filter: value or NOTHING})
             for value, number in self.counts.items()
@@ -142,8 +154,8 @@ class CountGroup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def groups_of(found: CryptoInventory, viewer: Viewer) -> Sequence[CountGroup]:
-    """Return everything but labels, as shown on the page."""
-    issued_by = found.issued_by if found.issued_by != found.issuers else {}  # fallbacks have stood in
+    """Return the non-empty groups of counts on the page, except the counts by label."""
+    issued_by = found.issued_by if found.issued_by != found.issuers else {}  # they differ only after a CA failover
     groups = (
         CountGroup(title="Issuers", filter="issuer", counts=found.issuers),
         CountGroup(title="Actually issued by", filter="issued_by", counts=issued_by),
@@ -171,35 +183,35 @@ def groups_of(found: CryptoInventory, viewer: Viewer) -> Sequence[CountGroup]:
         ),
         CountGroup(title="Owners", filter="owner", counts=found.owners if viewer.sees_all else {}),
     )
-    return [one for one in groups if one.counts]
+    return [group for group in groups if group.counts]
 
 
 @routes.get("/inventory")
 async def inventory() -> Response:
     """Show the counts, with weaknesses at the top."""
     viewer = await find_viewer()
-    found = await services().catalogue.inventory(viewer.read_access)
-    groups = groups_of(found, viewer)
+    crypto_inventory = await services().catalogue.inventory(viewer.read_access)
+    groups = groups_of(crypto_inventory, viewer)
     discovered = await _discovered_weaknesses(viewer)
     return await page_or_json(
         "inventory.html",
         viewer,
-        msgspec.structs.asdict(found) | {"discovered_weaknesses": discovered},
-        found=found,
+        msgspec.structs.asdict(crypto_inventory) | {"discovered_weaknesses": discovered},
+        found=crypto_inventory,
         discovered=[(code, WEAKNESSES[code].sentence, count) for code, count in discovered.items()],
-        fleet=Fleet(found.total),
-        counted=[one for one in groups if len(one.counts) > 1],
-        same=[(one.title, *one.lines[0]) for one in groups if len(one.counts) == 1],
+        fleet=Fleet(crypto_inventory.total),
+        counted=[group for group in groups if len(group.counts) > 1],
+        same=[(group.title, *group.lines[0]) for group in groups if len(group.counts) == 1],
     )
 
 
 @routes.get("/inventory-csv")
 async def export() -> Response:
-    """Return the figures as CSV, one per line: what is counted by, the value, and the count."""
+    """Return the figures as CSV, with the property, value and count on each line."""
     viewer = await find_viewer()
-    found = await services().catalogue.inventory(viewer.read_access)
+    crypto_inventory = await services().catalogue.inventory(viewer.read_access)
     discovered = [("discovered weakness", *entry) for entry in (await _discovered_weaknesses(viewer)).items()]
-    return csv_file("inventory", ("by", "value", "certificates"), [*_figures(found, viewer), *discovered])
+    return csv_file("inventory", ("by", "value", "certificates"), [*_figures(crypto_inventory, viewer), *discovered])
 
 
 async def _discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
@@ -212,8 +224,8 @@ async def _discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
 def _figures(found: CryptoInventory, viewer: Viewer) -> Iterator[tuple[str, str, int]]:
     yield "all", "", found.total
     yield "reported", "yes", found.reported
-    for weak in found.weaknesses:
-        yield "weakness", weak.code, weak.count
+    for weakness in found.weaknesses:
+        yield "weakness", weakness.code, weakness.count
     for group in groups_of(found, viewer):
         for value, number in group.counts.items():
             yield group.filter, value, number

@@ -1,4 +1,4 @@
-"""`/ui/issuers`: the CAs, their health, and what is left of the rate limits of each, and of ours."""
+"""The pages `/ui/issuers` (the CAs, their health and remaining rate limits) and `/ui/ratelimits` (our limits)."""
 
 from __future__ import annotations
 
@@ -28,49 +28,50 @@ LIMITS = {
     "failed_authorizations": "Failed validations per name",
     "consecutive_failures": "Consecutive failures per name",
 }
-_MOST = 500  # rows per page; the search finds the others
+_MOST = 500  # the search finds the remaining rows
 
 
 @routes.get("/issuers")
 async def issuers() -> Response:
     """Show the issuers that the viewer may use."""
     viewer = await find_viewer()
-    found = await issuer_records(issuers_of(viewer.token), names=viewer.sees_all)
+    entries = await issuer_records(issuers_of(viewer.token), names=viewer.sees_all)
     if viewer.public:
-        found = [(replace(record, account=""), config, facts) for record, config, facts in found]
-    counted = (await services().catalogue.rows(viewer.read_access, CatalogueQuery(limit=1))).facets.issuers
-    shown = [_shown(*one, counted) for one in found]
-    return await page_or_json("issuers.html", viewer, [record for record, _, _ in found], shown=shown, limits=LIMITS)
+        entries = [(replace(record, account=""), config, facts) for record, config, facts in entries]
+    certificate_counts = (await services().catalogue.rows(viewer.read_access, CatalogueQuery(limit=1))).facets.issuers
+    cards = [_shown(*entry, certificate_counts) for entry in entries]
+    return await page_or_json("issuers.html", viewer, [record for record, _, _ in entries], shown=cards, limits=LIMITS)
 
 
 def _shown(
     record: IssuerAnswer, config: IssuerConfig, facts: IssuerFacts | None, counted: Mapping[str, int]
 ) -> dict[str, Any]:
-    finding = services().issuer_findings.get(config.name)
+    health = services().issuer_findings.get(config.name)
     methods = {"dns-01": config.dns_challenge, "http-01": display_name(config.http_challenge)}
     return {
         "record": record,
         "config": config,
         "facts": facts,
-        "finding": finding,
+        "finding": health,
         "certificates": counted.get(config.name, 0),
-        "methods": ", ".join(f"{kind} ({by})" for kind, by in methods.items() if by),
+        "methods": ", ".join(f"{kind} ({provider})" for kind, provider in methods.items() if provider),
     }
 
 
 @routes.get("/ratelimits")
 async def rate_limits() -> Response:
-    """Show the current windows, the fullest first."""
-    viewer, now = await find_viewer(), services().clock.now()
+    """Show the current rate limit windows, fullest first."""
+    viewer = await find_viewer()
+    now = services().clock.now()
     words = words_in(current_request().args.get("q", ""))
-    used = [one for one in services().rate_limits.list(viewer.read_access) if one.end() > now]
-    found = [one for one in used if fits(words, searchable(one.id.key))]
-    found.sort(key=lambda one: (-one.request_count / max(1, one.max_requests), one.id.key))
+    current_windows = [usage for usage in services().rate_limits.list(viewer.read_access) if usage.end() > now]
+    matching_windows = [usage for usage in current_windows if fits(words, searchable(usage.id.key))]
+    matching_windows.sort(key=lambda usage: (-usage.request_count / max(1, usage.max_requests), usage.id.key))
     return await page_or_json(
         "ratelimits.html",
         viewer,
-        [usage_record(one, now) for one in found],
+        [usage_record(usage, now) for usage in matching_windows],
         common=services().settings.common,
-        shown=found[:_MOST],
-        total=len(found),
+        shown=matching_windows[:_MOST],
+        total=len(matching_windows),
     )

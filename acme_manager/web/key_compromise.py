@@ -43,8 +43,8 @@ async def replace_key_page(viewer: Viewer, form: Form, error: BaseException | No
 @replace_key_page.submitted("certificate.replace_key")
 async def replace_key(viewer: Viewer, form: Form) -> Response:
     """Start replacing the key, and go to the certificate's page, which shows the progress."""
-    shown = certificate_at(viewer, form, Scope.UPDATE)
-    certificate = services().certificates.present(shown.id, viewer.acting_for(shown.owner))
+    visible_certificate = certificate_at(viewer, form, Scope.UPDATE)
+    certificate = services().certificates.present(visible_certificate.id, viewer.acting_for(visible_certificate.owner))
     end_tokens = form.all("end_tokens")
     if end_tokens:
         viewer.require_manager(certificate.owner)
@@ -54,7 +54,7 @@ async def replace_key(viewer: Viewer, form: Form) -> Response:
 
 @form_page(routes, "host-lock-out")
 async def lock_out_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show what a lock-out revokes, and which other hosts that affects."""
+    """Show the tokens and certificates that a lock-out revokes, and the other hosts that it affects."""
     plan = _plan(viewer, form)
     return await page("host_lock_out.html", viewer, plan=plan, known=_summary(plan), typed=form, failure=error)
 
@@ -81,7 +81,8 @@ async def lock_out_host(viewer: Viewer, form: Form) -> Response:
 
 def _plan(viewer: Viewer, form: Form) -> LockOutPlan:
     """Return the plan for the form's host. Raises NotFound, also for another owner's, and AdministratorsOnly."""
-    owner, host = form.sent.get("owner", ""), form.sent.get("host", "")
+    owner = form.sent.get("owner", "")
+    host = form.sent.get("host", "")
     current_request().audited = f"{owner}/{host}"
     viewer.require_manager(viewer.owner)
     if not viewer.manages(owner):
@@ -93,7 +94,7 @@ def _plan(viewer: Viewer, form: Form) -> LockOutPlan:
 
 
 def _summary(plan: LockOutPlan) -> str:
-    """Return a digest of what the page shows, so that nothing is revoked that the viewer has not seen."""
+    """Return a digest of the displayed plan, so that nothing is revoked that the viewer has not seen."""
     tokens = [(used.token.id, used.shared_with) for used in plan.tokens]
     certificates = [(used.certificate.key, used.is_replaced) for used in plan.certificates]
     return hashlib.sha256(repr((tokens, certificates)).encode()).hexdigest()

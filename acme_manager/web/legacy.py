@@ -1,4 +1,7 @@
-"""`/`, `/certificates` and `/tokens` of the Go program: browsers are redirected to our pages, programs get its JSON."""
+"""The Go implementation's routes `/`, `/certificates` and `/tokens`.
+
+Browsers are redirected to the web UI. API clients get the original JSON format.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +27,10 @@ _PROBLEMS = (401, 403, 503)
 @describe({303: Nothing}, security=())
 async def index() -> Response:
     """Redirect to the web UI."""
-    outside = services().settings.config.ui.external_url
-    if current_request().is_proxied and urlsplit(outside).path:
-        # Who asks some proxies for /acme, without a slash, arrives here, and `ui/` would lead out of that path.
-        return lead_to(f"{outside}/ui/")
+    external_url = services().settings.config.ui.external_url
+    if current_request().is_proxied and urlsplit(external_url).path:
+        # Some proxies send /acme (without a trailing slash) here, and a relative `ui/` would drop that prefix.
+        return lead_to(f"{external_url}/ui/")
     return lead_to("ui/")
 
 
@@ -60,4 +63,4 @@ async def tokens() -> Response:
     viewer = await find_viewer()
     if not viewer.sees_all:
         raise AdministratorsOnly
-    return answer({one.id: without_hash(one, public=viewer.public) for one in services().tokens.list()})
+    return answer({token.id: without_hash(token, public=viewer.public) for token in services().tokens.list()})

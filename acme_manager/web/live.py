@@ -1,7 +1,7 @@
-"""`/ui/events`: tells open pages that something they show has changed (server-sent events, HTML Living Standard 9.2).
+"""`/ui/events`: notifies open pages of changes to their data (server-sent events, HTML Living Standard 9.2).
 
-A stream lasts less than a minute, then the browser reconnects automatically. So no proxy sees it idle for long, and
-it ends soon after the session. The `Last-Event-ID` in the next request shows what was missed in between.
+A stream lasts less than a minute, then the browser reconnects automatically. That keeps proxies from seeing an idle
+connection, and ends the stream soon after the session. The next request's `Last-Event-ID` identifies missed changes.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from acme_manager.web.viewer import find_viewer
 
 routes = Blueprint("ui_events", __name__, url_prefix="/ui")
 
-_LASTS, _BEAT, _PAUSE = 50.0, 15.0, 0.3  # seconds: per stream; between keep-alives; between two events
-_MOST = 500  # streams per node
-_MOST_OF_ONE = 100  # streams per owner, so that one can't keep the others from theirs
-_AGAIN = 500  # milliseconds until the browser reconnects
+_LASTS = 50.0
+_BEAT = 15.0
+_PAUSE = 0.3
+_MOST = 500
+_MOST_OF_ONE = 100  # so that one owner can't use up all streams
+_AGAIN = 500
 
 _NUMBER = re.compile(r"[0-9]{1,18}")
 
@@ -34,16 +36,17 @@ _streams_of = Counter[str]()  # by owner
 
 @routes.get("/events")
 async def events() -> Response:
-    """Stream changes: events named `changed`, with the topics that have changed."""
+    """Stream events named `changed`, whose data lists the changed topics."""
     viewer = await find_viewer()
-    owner, notices = viewer.read_access.owner, _noticing(viewer.read_access) if viewer.read_access.limited else None
+    owner = viewer.read_access.owner
+    change_filter = _noticing(viewer.read_access) if viewer.read_access.limited else None
     if _open_streams.available_tokens < 1 or (owner and _streams_of[owner] >= _MOST_OF_ONE):
         raise Unavailable("this node has reached its limit of live-updating pages: close unused browser tabs", 10.0)
     signals = services().signals
     request = current_request()
-    last = request.headers.get("Last-Event-ID") or request.args.get("after")
+    last_event_id = request.headers.get("Last-Event-ID") or request.args.get("after")
     # A HEAD request must not occupy a stream.
-    body = b"" if request.method == "HEAD" else _stream(signals, owner, notices, _known(signals, last))
+    body = b"" if request.method == "HEAD" else _stream(signals, owner, change_filter, _known(signals, last_event_id))
     response = Response(body, content_type="text/event-stream")
     response.headers["X-Accel-Buffering"] = "no"
     response.timeout = _LASTS + _BEAT
@@ -51,7 +54,7 @@ async def events() -> Response:
 
 
 def _known(signals: Signals, last: str | None) -> int | None:
-    """Return the number that a browser has seen, with its page or last event; None if that is unknown."""
+    """Return the sequence number of the browser's page or last event, or None if this process did not issue it."""
     if last is None:
         return signals.now()
     epoch, _, number = last.partition("-")
@@ -59,36 +62,38 @@ def _known(signals: Signals, last: str | None) -> int | None:
 
 
 def _noticing(access: Access) -> Notices:
-    """Return what tells whether somebody with that access notices a change of a certificate, or its end."""
-    changes, certificates = services().changes, services().certificates
-    seen = changes.digest(access)
+    """Return a predicate for whether a certificate's change or deletion is visible with `access`."""
+    changes = services().changes
+    certificates = services().certificates
+    last_digest = changes.digest(access)
 
-    def notices(key: str) -> bool:
-        nonlocal seen
-        before, seen = seen, changes.digest(access)
-        return before != seen or certificates.sees(access, key)
+    def is_change_visible(certificate_key: str) -> bool:
+        nonlocal last_digest
+        previous_digest = last_digest
+        last_digest = changes.digest(access)
+        return previous_digest != last_digest or certificates.sees(access, certificate_key)
 
-    return notices
+    return is_change_visible
 
 
 async def _stream(
     signals: Signals, owner: str | None, notices: Notices | None, known: int | None
 ) -> AsyncIterator[bytes]:
-    place = object()  # not the task: one may start to read the stream, and another end it
-    _open_streams.acquire_on_behalf_of_nowait(place)
+    borrower = object()  # not the current task, because another task may close the stream
+    _open_streams.acquire_on_behalf_of_nowait(borrower)
     _streams_of[owner or ""] += 1
     try:
         yield b"retry: %d\n\n" % _AGAIN
         if known is None:
             known = signals.now()
             yield _event(signals, known, set(TOPICS))
-        end = trio.current_time() + _LASTS
-        while not signals.closed and (left := end - trio.current_time()) > 0:
-            known, topics = await signals.wait(known, owner, min(left, _BEAT), notices)
+        deadline = trio.current_time() + _LASTS
+        while not signals.closed and (remaining_seconds := deadline - trio.current_time()) > 0:
+            known, topics = await signals.wait(known, owner, min(remaining_seconds, _BEAT), notices)
             yield _event(signals, known, topics) if topics else b": still here\n\n"
             await trio.sleep(_PAUSE)
     finally:
-        _open_streams.release_on_behalf_of(place)
+        _open_streams.release_on_behalf_of(borrower)
         _streams_of[owner or ""] -= 1
 
 

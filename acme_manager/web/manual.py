@@ -128,15 +128,15 @@ async def folder() -> Response:
 async def file(name: str) -> Response:
     """Return a file of the website. All of its links are relative, so it works below any path prefix."""
     site = manual_site()
-    found = await trio.to_thread.run_sync(_find, site, name) if site else None
-    if found is None:  # as text, because the links on the UI's error page only work directly below /ui/
+    manual_file = await trio.to_thread.run_sync(_find, site, name) if site else None
+    if manual_file is None:  # as text, because the links on the UI's error page only work directly below /ui/
         return Response(_NOT_FOUND if site else _NOT_BUILT, 404, content_type="text/plain; charset=utf-8")
     request = current_request()
-    if request.if_none_match.contains_weak(found.digest):
-        return Response(b"", 304, headers=dict(found.headers))
+    if request.if_none_match.contains_weak(manual_file.digest):
+        return Response(b"", 304, headers=dict(manual_file.headers))
     if request.accept_encodings["gzip"]:
-        return Response(found.compressed, headers={**found.headers, "Content-Encoding": "gzip"})
-    return Response(found.content, headers=dict(found.headers))
+        return Response(manual_file.compressed, headers={**manual_file.headers, "Content-Encoding": "gzip"})
+    return Response(manual_file.content, headers=dict(manual_file.headers))
 
 
 def _find(site: Path, name: str) -> _File | None:

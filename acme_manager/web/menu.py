@@ -1,4 +1,4 @@
-"""The menu of all pages, and what else people look for by its name."""
+"""The navigation menu, the actions that the search offers, and each page's link to the manual."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ HELP_PAGES: Mapping[str, str] = {
 
 
 class MenuEntry(msgspec.Struct, frozen=True):
-    """A page. `words` are others by which people look for it."""
+    """A link to a page. `words` are additional search keywords."""
 
     address: str
     title: str
@@ -60,15 +60,15 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
         system.append(MenuEntry("acme-clients", "ACME clients", "approve deny pending accounts"))
     if not viewer.public:
         system.append(MenuEntry("audit", "Audit log", "history changes who did what logins"))
-    words = "discovered unmanaged unknown certificates findings found elsewhere scan nmap import"
-    found = [] if viewer.public else [MenuEntry("findings", "Discovery", words)]
+    discovery_keywords = "discovered unmanaged unknown certificates findings found elsewhere scan nmap import"
+    discovery_entries = [] if viewer.public else [MenuEntry("findings", "Discovery", discovery_keywords)]
     return (
         (
             "",
             (
                 MenuEntry("./", "Overview", "home dashboard alerts problems"),
                 MenuEntry("certificates", "Certificates"),
-                *found,
+                *discovery_entries,
                 MenuEntry("hosts", "Hosts", "agents servers machines"),
                 MenuEntry("inventory", "Insights", "inventory statistics weak keys"),
             ),
@@ -87,14 +87,14 @@ def menu_of(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
 
 def actions_of(viewer: Viewer) -> Sequence[MenuEntry]:
     """Return the forms that the viewer may use."""
-    found = list[MenuEntry]()
+    actions = list[MenuEntry]()
     if viewer.may(Scope.CREATE):
-        found.append(MenuEntry("certificate-request", "Request a certificate", "new order issue"))
+        actions.append(MenuEntry("certificate-request", "Request a certificate", "new order issue"))
     if viewer.manages():
-        found.append(MenuEntry("token-create", "New token", "create api access"))
+        actions.append(MenuEntry("token-create", "New token", "create api access"))
     if viewer.admin:
-        found.append(MenuEntry("operation-new", "Replace, renew or revoke many certificates", "new operation bulk"))
-    return found
+        actions.append(MenuEntry("operation-new", "Replace, renew or revoke many certificates", "new operation bulk"))
+    return actions
 
 
 def help_for(here: str, section: str = "") -> str:

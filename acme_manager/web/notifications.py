@@ -1,4 +1,4 @@
-"""`/ui/notifications`: who is told about problems, what has become of the last message, and a test."""
+"""`/ui/notifications`: the notification receivers, their last delivery results, and test notifications."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ ADDRESSES = {
     "Slack": "https://hooks.slack.com/services/T00000000/B00000000/XXXXXXXXXXXXXXXXXXXXXXXX",
     "PagerDuty": "pagerduty://INTEGRATION_KEY@API_KEY",
 }
-"""Those that docs/operations/notifications.md has, too."""
-_LINES, _WHERE = "  notifications:\n    - name: operations\n      to: {}\n", "config.yml, below common:"
+"""The same examples as in docs/operations/notifications.md."""
+_LINES = "  notifications:\n    - name: operations\n      to: {}\n"
+_WHERE = "config.yml, below common:"
 
 
 @routes.get("/notifications")
@@ -36,19 +37,21 @@ async def notifications() -> Response:
 
 @submitted(routes, "notifications-test", "notification.test", admin=True)
 async def test(viewer: Viewer, form: Form) -> Response:
-    """Send a test message, and show what has become of it."""
+    """Send a test notification, and show the result."""
     current_request().audited = form["name"]
     return await _page(viewer, await services().notifier.test(form["name"], services().instance_id), form["name"])
 
 
 async def _page(viewer: Viewer, tested: Sending | None = None, name: str = "") -> Response:
-    receivers = [_receiver(one) for one in services().settings.common.notifications]
+    receivers = [_receiver(receiver) for receiver in services().settings.common.notifications]
     return await page_or_json(
         "notifications.html",
         viewer,
         receivers,
         receivers=receivers,
-        guides=[Guide(name=one, steps=(SetupStep(_LINES.format(to), _WHERE),)) for one, to in ADDRESSES.items()],
+        guides=[
+            Guide(name=service, steps=(SetupStep(_LINES.format(url), _WHERE),)) for service, url in ADDRESSES.items()
+        ],
         unheard=services().notifier.unheard(services().owners.all()),
         tested=tested,
         name=name,
@@ -56,7 +59,7 @@ async def _page(viewer: Viewer, tested: Sending | None = None, name: str = "") -
 
 
 def _address(to: str) -> str:
-    """Return where it is stored, or what is no secret: who gets the mail, or the kind of service."""
+    """Describe a receiver's URL without secrets: its storage location, its email recipients or its scheme."""
     scheme, _, rest = to.partition("://")
     if not scheme.startswith("mailto") or not rest:
         return scheme
@@ -64,7 +67,7 @@ def _address(to: str) -> str:
 
 
 def _receiver(one: Receiver) -> dict[str, Any]:
-    """Return what can be shown of a receiver."""
+    """Return a receiver's non-secret settings and its last delivery result."""
     return {
         "name": one.name,
         "to": "signed webhook" if one.signing_secret else _address(str(one.to)),

@@ -1,4 +1,4 @@
-"""`/ui/`: the home page, with problems, upcoming renewals, the cluster's health, and what is happening now."""
+"""`/ui/`: the Overview page, with alerts, upcoming renewals, the cluster's health and running orders."""
 
 from __future__ import annotations
 
@@ -40,108 +40,132 @@ from acme_manager.web.viewer import Viewer, find_viewer
 
 routes = Blueprint("ui_home", __name__, url_prefix="/ui")
 
-_GROUPS, _NEXT, _RUNNING, _LOW = 8, 12, 8, 3  # how many to show of each kind
-_ALL = 10_000  # certificates with a problem, among which those with one cause are looked for
-_SCARCE = 0.2  # of a rate limit is left
+_GROUPS = 8
+_NEXT = 12
+_RUNNING = 8
+_LOW = 3
+_ALL = 10_000  # failing certificates that are searched for a common cause
+_SCARCE = 0.2  # a rate limit is shown once no more than this remains
 _DAYS = 30
 
 
 @routes.get("")
 async def without_slash() -> Response:
-    """Redirect to the folder of all pages, as their links are relative."""
+    """Redirect `/ui` to `/ui/`, because all links on the pages are relative."""
     return go_to("ui/")
 
 
 @routes.get("/")
 async def home() -> Response:
-    """Show the home page."""
-    viewer, known = await find_viewer(), services()
-    overview = await known.catalogue.overview(viewer.read_access, coming=_NEXT, days=_DAYS, zone=reader_zone())
-    budgets = report(known.budgets)
+    """Show the Overview page."""
+    viewer = await find_viewer()
+    app_services = services()
+    overview = await app_services.catalogue.overview(viewer.read_access, coming=_NEXT, days=_DAYS, zone=reader_zone())
+    budgets = report(app_services.budgets)
     if not viewer.sees_all:  # the names may be other owners' domains
-        budgets = {name: one.without_names() for name, one in budgets.items()}
-    forecast = await known.forecasts.of(viewer.read_access)
-    around = troubles(known.surroundings, budgets, all=viewer.sees_all, admin=viewer.oversees)
-    first = forecast.first
-    told = {one.key for one in around}  # the server's own certificates are among what it needs
-    groups = [one for one in grouped(overview) if not (one.of_server and f"certificate {one.first.domain}" in told)]
-    around = [replace(one, by=forecast.by([one.key])) for one in around]
-    around += known.shared_names.troubles(lambda key: known.certificates.sees(viewer.read_access, key))
-    around += known.tlsa.alerts(viewer.read_access.covers)
-    mine = None if viewer.sees_all else viewer.owner.__eq__
-    around += [replace(one, until=None) for one in strangers(known.sightings.news(mine), overview.at)]
-    around += approval_alerts(known.approvals, visible_requests(viewer), mine, overview.at)
+        budgets = {name: budget.without_names() for name, budget in budgets.items()}
+    forecast = await app_services.forecasts.of(viewer.read_access)
+    alerts = troubles(app_services.surroundings, budgets, all=viewer.sees_all, admin=viewer.oversees)
+    first_outage = forecast.first
+    alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
+    groups = [
+        group
+        for group in grouped(overview)
+        if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
+    ]
+    alerts = [replace(alert, by=forecast.by([alert.key])) for alert in alerts]
+    alerts += app_services.shared_names.troubles(lambda key: app_services.certificates.sees(viewer.read_access, key))
+    alerts += app_services.tlsa.alerts(viewer.read_access.covers)
+    owner_filter = None if viewer.sees_all else viewer.owner.__eq__
+    alerts += [
+        replace(alert, until=None) for alert in strangers(app_services.sightings.news(owner_filter), overview.at)
+    ]
+    alerts += approval_alerts(app_services.approvals, visible_requests(viewer), owner_filter, overview.at)
     if viewer.oversees:
-        around += unrestricted_ca_alerts(known.alerts.base)
+        alerts += unrestricted_ca_alerts(app_services.alerts.base)
     with suppress(NotFound):  # there is no ACME server
-        if viewer.oversees and (waiting := len(pending_accounts())):
-            title = count(waiting, "ACME client is pending approval", "ACME clients are pending approval")
-            around.append(Trouble(key="ACME clients", tone=Tone.WARN, title=title, page="acme-clients", action="View"))
-    around += host_troubles(await known.hosts.wrong(viewer.read_access), forecast)
-    operations, oidc = known.operations.list() if viewer.sees_all else (), known.settings.config.ui.oidc
-    had_own = bool(oidc and oidc.own_username_scope) and viewer.owner not in {"", viewer.name}
-    known_tone = Tone.GOOD if overview.seen == overview.total else Tone.QUIET
+        pending_count = len(pending_accounts()) if viewer.oversees else 0
+        if pending_count:
+            title = count(pending_count, "ACME client is pending approval", "ACME clients are pending approval")
+            alerts.append(Trouble(key="ACME clients", tone=Tone.WARN, title=title, page="acme-clients", action="View"))
+    alerts += host_troubles(await app_services.hosts.wrong(viewer.read_access), forecast)
+    operations = app_services.operations.list() if viewer.sees_all else ()
+    oidc = app_services.settings.config.ui.oidc
+    may_own_personal_certificates = bool(oidc and oidc.own_username_scope) and viewer.owner not in {"", viewer.name}
+    deployment_severity = Tone.GOOD if overview.seen == overview.total else Tone.QUIET
     context: dict[str, Any] = {
         "overview": overview,
-        "needs": len(groups) + len(around),
-        "tone": worst([known_tone, *(group.condition.tone for group in groups), *(one.tone for one in around)]),
+        "needs": len(groups) + len(alerts),
+        "tone": worst(
+            [deployment_severity, *(group.condition.tone for group in groups), *(alert.tone for alert in alerts)]
+        ),
         "basis": _basis(overview),
         "id_of": CertificateId.from_key,
         "states": by_label(overview.counts),
-        "outage": FirstOutage(forecast, first, await known.forecasts.why(first, around)) if first else None,
-        "problems": in_order(around, groups, forecast, most=_GROUPS),
+        "outage": FirstOutage(forecast, first_outage, await app_services.forecasts.why(first_outage, alerts))
+        if first_outage
+        else None,
+        "problems": in_order(alerts, groups, forecast, most=_GROUPS),
         "more_causes": max(0, len(groups) - _GROUPS),
         "unread": overview.wrong_total - len(overview.wrong),
-        "troubles": around,
-        "next_due": next((one.plan.due for one in overview.following if one.plan is not None), None),
+        "troubles": alerts,
+        "next_due": next((upcoming.plan.due for upcoming in overview.following if upcoming.plan is not None), None),
         "fleet": Fleet(overview.total),
         "ahead": AHEAD,
         "days": Histogram(overview.days),
         "last_day": overview.days[-1].date,
         "cluster": ClusterState(),
-        "worker_runs": known.worker_runs.all() if viewer.sees_all else (),
+        "worker_runs": app_services.worker_runs.all() if viewer.sees_all else (),
         "budgets": budgets,
         "scarce": {
-            name: one
-            for name, one in budgets.items()
-            if one.pauses or any(level.left <= level.count * _SCARCE for level in one.levels)
+            name: budget
+            for name, budget in budgets.items()
+            if budget.pauses or any(level.left <= level.count * _SCARCE for level in budget.levels)
         },
         "low": _LOW,
-        "tones": {code: tone for code, (tone, _label) in CONDITIONS.items()},
+        "tones": {code: severity for code, (severity, _label) in CONDITIONS.items()},
         "running": [
             (work, steps_of(work.attempt.outcome, dict(work.attempt.steps))) for work in overview.running[:_RUNNING]
         ],
         "more_running": max(0, len(overview.running) - _RUNNING),
-        "operations": [(one, await known.operations.progress(one)) for one in operations if not one.state.over],
+        "operations": [
+            (operation, await app_services.operations.progress(operation))
+            for operation in operations
+            if not operation.state.over
+        ],
         "may_create": viewer.may(Scope.CREATE),
-        "former": known.certificates.number(viewer.name) if had_own else 0,
-        "storage": known.health.latest.get("storage"),
-        "untold": viewer.oversees and known.notifier.unheard(()),
-        "told": known.notifier.receivers,
+        "former": app_services.certificates.number(viewer.name) if may_own_personal_certificates else 0,
+        "storage": app_services.health.latest.get("storage"),
+        "untold": viewer.oversees and app_services.notifier.unheard(()),
+        "told": app_services.notifier.receivers,
     }
     return await page_or_json("home.html", viewer, _for_programs(context, groups), **context)
 
 
 def _basis(overview: Overview) -> str:
-    """Say how many certificates are served, as somebody has seen, and what is known of the others."""
-    seen = overview.seen
-    if seen == overview.total > 1:
-        return f"All {seen:,} certificates are deployed"
-    found = (
+    """Return a sentence that counts the certificates by their verified deployment state."""
+    verified_count = overview.seen
+    if verified_count == overview.total > 1:
+        return f"All {verified_count:,} certificates are deployed"
+    phrases = (
         (Code.FINE, "certificate is deployed", "certificates are deployed"),
         (Code.ARRIVING, "certificate is being deployed", "certificates are being deployed"),
         (Code.ISSUED, "certificate was just issued", "certificates were just issued"),
         (Code.UNSEEN, "certificate is not verified on any host", "certificates are not verified on any host"),
     )
-    known = "; ".join(count(overview.counts[code], one, many) for code, one, many in found if overview.counts[code])
-    return known or count(overview.total, "certificate")
+    summary = "; ".join(
+        count(overview.counts[code], singular, plural) for code, singular, plural in phrases if overview.counts[code]
+    )
+    return summary or count(overview.total, "certificate")
 
 
 @submitted(routes, "certificates-retry", "certificate.renew")
 async def retry(viewer: Viewer, form: Form) -> Response:
-    """Retry everything that fails for the same reason as what the form is about: renewals, and first requests."""
+    """Retry all renewals and first requests that failed for the same reason as the form's certificate."""
     note(viewer, id_of(form.sent), Scope.UPDATE)
-    cases, certificates, request = await _alike(viewer, id_of(form.sent)), services().certificates, current_request()
+    cases = await _alike(viewer, id_of(form.sent))
+    certificates = services().certificates
+    request = current_request()
     renewed = [case.id for case in cases if case.kept and viewer.may_change(Scope.UPDATE, case.id)]
     certificates.retry(renewed)
     if renewed:
@@ -150,39 +174,47 @@ async def retry(viewer: Viewer, form: Form) -> Response:
     else:
         request.action = None
     sender = sender_of(request, services().cluster)
-    for id in (case.id for case in cases if case.condition.code is Code.REQUEST_FAILED):
-        if viewer.may_change(Scope.CREATE, id):
+    for certificate_id in (case.id for case in cases if case.condition.code is Code.REQUEST_FAILED):
+        if viewer.may_change(Scope.CREATE, certificate_id):
             with suppress(AcmeManagerError):  # it stays on the list
-                await certificates.begin_request(viewer.acting_for(id.owner), params_of(form_again(id)))
-                services().audit.note(action="certificate.request", object=id.key, owner=id.owner, status=202, **sender)
+                await certificates.begin_request(
+                    viewer.acting_for(certificate_id.owner), params_of(form_again(certificate_id))
+                )
+                services().audit.note(
+                    action="certificate.request",
+                    object=certificate_id.key,
+                    owner=certificate_id.owner,
+                    status=202,
+                    **sender,
+                )
     return go_to("./", said="retrying")
 
 
 @submitted(routes, "certificates-dismiss", "certificate.dismiss")
 async def dismiss(viewer: Viewer, form: Form) -> Response:
-    """Dismiss all requests that failed for the same reason as that in the form, or all that was removed by hand."""
-    id = id_of(form.sent)
-    note(viewer, id, Scope.CREATE)
-    cases = [case for case in await _alike(viewer, id) if viewer.may_change(Scope.CREATE, case.id)]
+    """Dismiss all failed requests, or manually removed certificates, in the group of the form's certificate."""
+    certificate_id = id_of(form.sent)
+    note(viewer, certificate_id, Scope.CREATE)
+    cases = [case for case in await _alike(viewer, certificate_id) if viewer.may_change(Scope.CREATE, case.id)]
 
-    async def dismiss_one(case: Case) -> None:
-        with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # things have changed since
+    async def dismiss_case(case: Case) -> None:
+        with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # its state has changed meanwhile
             await services().removal.dismiss(case.id, viewer.write_access)
 
-    await together(dismiss_one, [case for case in cases if not case.kept])
+    await together(dismiss_case, [case for case in cases if not case.kept])
     return go_to("./", said="dismissed")
 
 
 async def _alike(viewer: Viewer, id: CertificateId) -> Sequence[Case]:
-    """Return everything that has the same problem as a certificate or failed request."""
+    """Return all cases with the same problem as a certificate or failed request."""
     groups = grouped(await services().catalogue.overview(viewer.read_access, most=_ALL))
     return next((group.cases for group in groups if any(case.id == id for case in group.cases)), ())
 
 
 def _for_programs(context: Mapping[str, Any], groups: Sequence[CaseGroup]) -> dict[str, Any]:
-    """Return the page's data for programs, with nothing that the page doesn't show."""
+    """Return the page's data for API clients. It contains nothing that the page doesn't show."""
     overview: Overview = context["overview"]
-    around: Sequence[Trouble] = context["troubles"]
+    alerts: Sequence[Trouble] = context["troubles"]
     return {
         "in_order": not context["needs"],
         "at": overview.at,
@@ -190,7 +222,7 @@ def _for_programs(context: Mapping[str, Any], groups: Sequence[CaseGroup]) -> di
         "seen": overview.seen,
         "counts": overview.counts,
         "outage": context["outage"] and vars(context["outage"]),
-        "troubles": around,
+        "troubles": alerts,
         "wrong_total": overview.wrong_total,
         "wrong": [
             {"certificates": [case.id for case in group.cases], "condition": group.condition} for group in groups
@@ -198,9 +230,14 @@ def _for_programs(context: Mapping[str, Any], groups: Sequence[CaseGroup]) -> di
         "fleet": Fleet(overview.total),
         "ahead": AHEAD,
         "upcoming": [
-            {"certificate": one.id, "condition": one.condition, "renewal": one.plan, "life": one.timeline}
-            for one in overview.following
-            if one.timeline is not None
+            {
+                "certificate": upcoming.id,
+                "condition": upcoming.condition,
+                "renewal": upcoming.plan,
+                "life": upcoming.timeline,
+            }
+            for upcoming in overview.following
+            if upcoming.timeline is not None
         ],
         "days": overview.days,
         "cluster": vars(context["cluster"]),
@@ -208,14 +245,20 @@ def _for_programs(context: Mapping[str, Any], groups: Sequence[CaseGroup]) -> di
         "budgets": context["budgets"],
         "running": [{"certificate": work.id, "attempt": work.attempt} for work in overview.running],
         "operations": [
-            {"id": one.id, "kind": one.kind, "state": one.state, "total": progress.total, "left": progress.left}
-            for one, progress in context["operations"]
+            {
+                "id": operation.id,
+                "kind": operation.kind,
+                "state": operation.state,
+                "total": progress.total,
+                "left": progress.left,
+            }
+            for operation, progress in context["operations"]
         ],
     }
 
 
 class ListedProblem(msgspec.Struct, frozen=True, kw_only=True):
-    """A problem around certificates, or a group of them. Visitors notice it `by` then."""
+    """A row in the list of problems: an alert or a group of certificates. `by` is when it would cause an outage."""
 
     by: datetime | None
     tone: Tone
@@ -224,21 +267,23 @@ class ListedProblem(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def story(self) -> Story | None:
-        """The story of the first of a group."""
+        """The failure details of the group's first certificate."""
         return Story(self.group.first.id) if self.group else None
 
 
 class FirstOutage:
-    """What visitors see first if nobody does anything: from when on, of which certificate and host, and why.
+    """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
 
-    If it has `begun`, `following` is when the next one begins.
+    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
+    JSON.
     """
 
     def __init__(self, forecast: Forecast, first: Outage, why: Trouble) -> None:
-        others = (*forecast.obstacles.values(), *forecast.certificates.values())
-        later = min((at for at in others if at > forecast.at), default=None)
-        self.at, self.begun = datetime.fromtimestamp(first.at, UTC), first.at <= forecast.at
-        self.following = None if later is None else datetime.fromtimestamp(later, UTC)
+        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
+        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
+        self.at = datetime.fromtimestamp(first.at, UTC)
+        self.begun = first.at <= forecast.at
+        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
         self.certificate = CertificateId.from_key(first.certificate) if first.certificate else None
         self.crl_issuer = first.crl_issuer
         self.host = first.host
@@ -248,42 +293,46 @@ class FirstOutage:
 def in_order(
     around: Iterable[Trouble], groups: Iterable[CaseGroup], forecast: Forecast, *, most: int
 ) -> Sequence[ListedProblem]:
-    """Return all problems around certificates, and the first groups of those, as visitors would notice them."""
-    found = [ListedProblem(by=one.by, tone=one.tone, trouble=one) for one in around]
+    """Return all alerts and the most urgent certificate groups, ordered by when they would cause an outage."""
+    problems = [ListedProblem(by=alert.by, tone=alert.tone, trouble=alert) for alert in around]
     for group in groups:
-        by = forecast.by((), (case.id.key for case in group.cases))
-        found.append(ListedProblem(by=by, tone=group.condition.tone, group=group))
-    found.sort(key=lambda one: (one.by.timestamp() if one.by else NEVER, one.tone.rank))
-    shown = [one for one in found if one.group is not None][:most]
-    return [one for one in found if one.group is None or one in shown]
+        outage_time = forecast.by((), (case.id.key for case in group.cases))
+        problems.append(ListedProblem(by=outage_time, tone=group.condition.tone, group=group))
+    problems.sort(key=lambda problem: (problem.by.timestamp() if problem.by else NEVER, problem.tone.rank))
+    listed_groups = [problem for problem in problems if problem.group is not None][:most]
+    return [problem for problem in problems if problem.group is None or problem in listed_groups]
 
 
 class Story:
-    """Details of a certificate's failures: since when, the CA's own words, and what DNS servers returned."""
+    """Details of a certificate's failures: since when, the CA's error message, and the DNS servers' responses."""
 
     def __init__(self, id: CertificateId) -> None:
         attempts = services().attempts.of(id)
         outcome = attempts[0].get("outcome") if attempts else ""
-        failed = list(takewhile(lambda one: one.get("outcome") == outcome in {FAILED, REMOVED}, attempts))
-        last: Mapping[str, Any] = failed[0] if failed else {}
-        self.seen = [  # a record's name, a server, what it returned
+        failed = []
+        if outcome in {FAILED, REMOVED}:
+            failed = list(takewhile(lambda attempt: attempt.get("outcome") == outcome, attempts))
+        last_failure: Mapping[str, Any] = failed[0] if failed else {}
+        self.seen = [  # record name, DNS server, response
             (record.get("name", ""), server.get("server", ""), server.get("words", ""))
-            for record in last.get("records", ())
+            for record in last_failure.get("records", ())
             for server in record.get("servers", ())
             if not server.get("complete")
         ]
         self.since = moment(failed[-1].get("began")) if failed else None
-        self.problem = str(last.get("problem", ""))
-        self.again = request_again(id)  # the form with the same input
+        self.problem = str(last_failure.get("problem", ""))
+        self.again = request_again(id)  # the request form, filled in with the same input
 
 
-TALLEST = 100  # of a day's column
-FRAME = 120  # of the histogram: operations add to the tallest
-_WIDTH, _GAP = 10, 2  # of a day's column: with the gap, and the gap alone
+TALLEST = 100  # of the planned renewals on the busiest day
+FRAME = 120  # leaves space for bulk operations above the tallest column
+# The pitch of the columns includes the gap.
+_WIDTH = 10
+_GAP = 2
 
 
 class HistogramColumn(msgspec.Struct, frozen=True, kw_only=True):
-    """A day in the histogram: left edge, width, parts by kind with their upper edges and heights, and text."""
+    """One day in the histogram: left edge, width, the top edge and height of each segment, and a description."""
 
     x: int
     width: int
@@ -292,31 +341,36 @@ class HistogramColumn(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Histogram:
-    """Renewals by day: those that are planned, and those that operations demand. `busiest` has most of the former.
+    """Renewals per day, split into planned renewals and renewals that bulk operations force.
 
-    There is a column for each day. Those that aren't empty are always high enough to be visible. Planned renewals set
-    the scale: an operation on thousands of certificates would flatten them, so it is cut off.
+    `busiest` is the day with the most planned renewals. A column that isn't empty is always high enough to be visible.
+    Planned renewals set the scale, and forced renewals are clipped: a bulk operation on thousands of certificates would
+    flatten the other columns.
     """
 
     def __init__(self, days: Sequence[Day]) -> None:
         planned = [day.renewals - day.forced for day in days]
-        most, self.total, self.forced = max(planned, default=0), sum(planned), sum(day.forced for day in days)
-        self.busiest = days[planned.index(most)] if most else None
+        peak = max(planned, default=0)
+        self.total = sum(planned)
+        self.forced = sum(day.forced for day in days)
+        self.busiest = days[planned.index(peak)] if peak else None
         self.width = max(_WIDTH, len(days) * _WIDTH - _GAP)
         self.columns = list[HistogramColumn]()
-        for number, (day, calm) in enumerate(zip(days, planned, strict=True)):
-            height = _height(calm, most)
+        for index, (day, planned_count) in enumerate(zip(days, planned, strict=True)):
+            height = _height(planned_count, peak)
             top = FRAME - height
-            more = min(_height(day.forced, most or day.forced), top)
-            parts = {"planned": (top, height), "forced": (top - more, more)}
-            shown = {kind: part for kind, part in parts.items() if part[1]}
-            words = f"{day.date:%a %-d %b}: {calm:,}"
+            forced_height = min(_height(day.forced, peak or day.forced), top)
+            parts = {"planned": (top, height), "forced": (top - forced_height, forced_height)}
+            visible_parts = {kind: part for kind, part in parts.items() if part[1]}
+            description = f"{day.date:%a %-d %b}: {planned_count:,}"
             if day.forced:
-                words += f", and {day.forced:,} in bulk operations"
-            self.columns.append(HistogramColumn(x=number * _WIDTH, width=_WIDTH - _GAP, parts=shown, words=words))
+                description += f", and {day.forced:,} in bulk operations"
+            self.columns.append(
+                HistogramColumn(x=index * _WIDTH, width=_WIDTH - _GAP, parts=visible_parts, words=description)
+            )
         self.words = f"Planned renewals in the next {len(days)} days: {self.total:,} in total"
         if self.busiest is not None:
-            self.words += f", {planned[0]:,} today, at most {most:,} on {self.busiest.date:%-d %b}"
+            self.words += f", {planned[0]:,} today, at most {peak:,} on {self.busiest.date:%-d %b}"
         self.words += f"; {self.forced:,} more in bulk operations." if self.forced else "."
 
 

@@ -1,4 +1,4 @@
-"""Rendering of a page, or of the same data as JSON, and of errors for people."""
+"""Renders pages, their data as JSON or CSV, and error pages."""
 
 from __future__ import annotations
 
@@ -40,44 +40,44 @@ from acme_manager.web.viewer import Viewer, find_viewer
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
-TLS = "acme_manager_tls"  # the extension that knows this server's key
+TLS = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
 _THEMES = frozenset({"dark", "light"})
 _INVALID = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
-_MISSING = re.compile(r"^missing/empty '\w+' parameter$")  # in the Go program's words
+_MISSING = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
 _BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
 _DIGITS = 10
-ROWS = 50  # of a list
-_ZONE = "acme_manager_zone"  # the cookie in which a browser says its time zone
-_PLAIN_WORDS = {  # for those of the Go program
+ROWS = 50  # rows of a list
+_ZONE = "acme_manager_zone"
+_PLAIN_WORDS = {  # for the Go implementation's validation messages
     'domain "': '"',
     "has a wildcard label in a non-leading position": "has a * that is not the first label (write it as *.example.com)",
     "contains an empty label": "has two dots in a row, or one at its start",
     "contains an invalid label": "has an invalid label",
 }
-_MOMENT = 3.0  # seconds; nodes inform each other within a fraction of one
+_MOMENT = 3.0  # nodes usually inform each other in less than a second
 
 
 def wants_json() -> bool:
-    """Return whether the caller is a program: `Accept` contains `application/json`, as for the Go original."""
+    """Return whether `Accept` contains `application/json`, the same test as in the Go implementation."""
     return "application/json" in current_request().headers.get("Accept", "")
 
 
 def csv_mark() -> str:
-    """Return what a CSV file begins with for people: without a byte order mark, Excel garbles letters like ü."""
+    """Return a byte order mark for browsers, else an empty string. Without one, Excel garbles letters like ü."""
     return "\ufeff" if "text/html" in current_request().headers.get("Accept", "") else ""
 
 
 def csv_file(name: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Response:
-    """Return a table as a CSV file that is safe to open."""
-    mark = csv_mark()
-    cell = readable_cell if mark else csv_cell
-    lines = (csv_lines([[cell(str(value)) for value in row]]) for row in chain((columns,), rows))
+    """Return a table as a CSV download that is safe to open in a spreadsheet."""
+    byte_order_mark = csv_mark()
+    format_cell = readable_cell if byte_order_mark else csv_cell
+    lines = (csv_lines([[format_cell(str(value)) for value in row]]) for row in chain((columns,), rows))
     headers = {"Content-Disposition": f'attachment; filename="{name}.csv"'}
-    return in_parts(chain((mark.encode(),), lines), headers, "text/csv; charset=utf-8")
+    return in_parts(chain((byte_order_mark.encode(),), lines), headers, "text/csv; charset=utf-8")
 
 
 def reader_zone() -> tzinfo:
-    """Return the time zone in which the reader's browser shows times; without scripts, that is UTC."""
+    """Return the browser's time zone, or UTC if no script has reported it."""
     with suppress(ValueError):
         return parse_zone(current_request().cookies.get(_ZONE, ""))
     return UTC
@@ -91,14 +91,15 @@ async def page(
     failure: BaseException | None = None,
     **context: Any,
 ) -> Response:
-    """Render a page. It says what is wrong if it is shown because of a `failure`, whose status it then has.
+    """Render a page. With a `failure`, the page shows that error and has its HTTP status.
 
-    Templates can use `viewer`, `here` (the page's name), `q` (what is searched for), `now`, `node`, `server` (its
-    address), `news` (what has come of the last action), `acme` (whether the ACME server is on), and the context given.
+    Besides `context`, templates can use `viewer`, `here` (the page's name), `q` (the search text), `now`, `node`,
+    `server` (its address), `news` (the result of the last action) and `acme` (whether the ACME server is enabled).
     """
-    request, theme = current_request(), current_request().cookies.get("acme_manager_theme", "")
-    said, _, about = request.args.get("said", "").partition(" ")
-    common = {
+    request = current_request()
+    theme = current_request().cookies.get("acme_manager_theme", "")
+    flash_key, _, certificate_key = request.args.get("said", "").partition(" ")
+    common_context = {
         "viewer": viewer,
         "here": request.path.rpartition("/")[2],
         "args": request.args,
@@ -108,8 +109,8 @@ async def page(
         "theme": theme if theme in _THEMES else "",
         "seen": g.get("seen", ""),
         "instead": g.get("instead", "") if request.method == "POST" else None,
-        "news": SAID.get(said, ""),
-        "undo": CertificateId.from_key(about) if said == "deleted" and about else None,
+        "news": SAID.get(flash_key, ""),
+        "undo": CertificateId.from_key(certificate_key) if flash_key == "deleted" and certificate_key else None,
         "server": server_address(),
         "outside": bool(services().settings.config.ui.external_url),
         "acme": bool(services().settings.config.acme_server.url),
@@ -118,20 +119,20 @@ async def page(
         "menu": menu_of(viewer) if viewer else (),
         "error": told(failure) if failure else None,
     }
-    text = await render(template, common | context)
+    html = await render(template, common_context | context)
     status = kind_of(failure).status if failure else status
-    return Response(text, status, content_type="text/html; charset=utf-8")
+    return Response(html, status, content_type="text/html; charset=utf-8")
 
 
 async def page_or_json(template: str, viewer: Viewer, data: Any, **context: Any) -> Response:
-    """Return the page, or its data as JSON to programs."""
+    """Render the page, or return `data` if the client asks for JSON."""
     return answer(data) if wants_json() else await page(template, viewer, **context)
 
 
 def server_address() -> str:
-    """Return the address of this server as its users know it: as configured, else as the request has it.
+    """Return this server's URL as users see it: `ui.external_url`, or else the URL of the request.
 
-    A proxy may hide the latter from us, so the script corrects it (`data-address`).
+    A proxy may hide the request's real URL, so the page's script corrects it (`data-address`).
     """
     request = current_request()
     scheme = "https" if under_tls(request) else "http"
@@ -139,16 +140,20 @@ def server_address() -> str:
 
 
 def shown_key() -> str:
-    """Return the key that this server shows at that address, to pin it; empty: a CA vouches for it, or a proxy."""
-    request, tls = current_request(), cast("Tls | None", current_app.extensions.get(TLS))
-    directly = not request.is_proxied and server_address() == f"https://{request.host}"
-    return tls.identity.pin if directly and tls and tls.identity else ""
+    """Return the pin of the key that this server presents at its public URL.
+
+    The pin is empty if a CA has issued the certificate, or if a proxy terminates TLS.
+    """
+    request = current_request()
+    tls = cast("Tls | None", current_app.extensions.get(TLS))
+    is_direct = not request.is_proxied and server_address() == f"https://{request.host}"
+    return tls.identity.pin if is_direct and tls and tls.identity else ""
 
 
 def under_tls(request: ApiRequest) -> bool:
     """Return whether the browser uses TLS, to us or to the first proxy. A false header only harms its sender."""
-    outside = services().settings.config.ui.external_url
-    return "https" in {request.scheme, request.scheme_outside} or outside.startswith("https:")
+    external_url = services().settings.config.ui.external_url
+    return "https" in {request.scheme, request.scheme_outside} or external_url.startswith("https:")
 
 
 def queried_number(name: str) -> int:
@@ -157,11 +162,11 @@ def queried_number(name: str) -> int:
     return int(text) if text.isdecimal() and len(text) < _DIGITS else 0
 
 
-def part_of(found: Sequence[T], show: Callable[[T], Any] = lambda one: one) -> Mapping[str, Any]:
-    """Return the part of a list that the query string asks for, as it is shown, with what `ui.pager` needs."""
+def part_of(found: Sequence[T], show: Callable[[T], Any] = lambda item: item) -> Mapping[str, Any]:
+    """Return the rows of the page that the query string selects, with the context that `ui.pager` needs."""
     offset = queried_number("offset")
-    shown = [show(one) for one in found[offset : offset + ROWS]]
-    return {"shown": shown, "total": len(found), "offset": offset, "limit": ROWS}
+    rows = [show(item) for item in found[offset : offset + ROWS]]
+    return {"shown": rows, "total": len(found), "offset": offset, "limit": ROWS}
 
 
 def go_to(target: str, **query: Any) -> Response:
@@ -170,25 +175,27 @@ def go_to(target: str, **query: Any) -> Response:
 
 
 async def problem_page(failure: BaseException, document: Response) -> Response:
-    """Return the page for people instead of a problem document; if a login is needed, redirect there and back."""
-    error, request = leaves(failure)[0], current_request()
+    """Return an HTML page in place of a problem document, or redirect to the login page if a login is required."""
+    error = leaves(failure)[0]
+    request = current_request()
     if isinstance(error, NotAuthenticated) and request.method in {"GET", "HEAD"}:
         query = request.query_string.decode("latin-1")
         name = request.path.rpartition("/")[2]
         return go_to("login", next=f"{name or './'}?{query}" if query else name)
     kind = kind_of(error)
-    below = _BELOW_PAGE.fullmatch(request.path)
-    if below and kind.slug == "no-such-page" and not request.url_rule and request.method in {"GET", "HEAD"}:
-        # All links on pages begin at /ui/, and would be dead here. People get there by a slash after a page's name.
+    subpath_match = _BELOW_PAGE.fullmatch(request.path)
+    if subpath_match and kind.slug == "no-such-page" and not request.url_rule and request.method in {"GET", "HEAD"}:
+        # A slash after a page's name leads here. Links are relative to /ui/ and would break, so redirect to the page.
         query = request.query_string.decode("latin-1")
-        return go_to("../" * below[2].count("/") + below[1] + f"?{query}" * bool(query))
+        target = "../" * subpath_match[2].count("/") + subpath_match[1]
+        return go_to(f"{target}?{query}" if query else target)
     try:
         viewer = await find_viewer()
     except AcmeManagerError:
         viewer = None
-    waits = isinstance(error, StillStarting) and request.method in {"GET", "HEAD"}
+    is_starting = isinstance(error, StillStarting) and request.method in {"GET", "HEAD"}
     response = await page(
-        "starting.html" if waits else "problem.html",
+        "starting.html" if is_starting else "problem.html",
         viewer,
         failure=error,
         kind=kind,
@@ -206,20 +213,26 @@ async def problem_page(failure: BaseException, document: Response) -> Response:
 def told(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
     kind = kind_of(error)
-    title, remedy = kind.title, kind.remedy
+    title = kind.title
+    remedy = kind.remedy
     if isinstance(error, StillStarting):
-        title, remedy = "This server is starting", "Try again in a few seconds."
-    known = isinstance(error, AcmeManagerError) and str(error)
-    complaints = error.complaints if isinstance(error, InvalidRequest) else ()
-    detail = without_credentials(str(error), current_request(), services().tokens) if known else ""
+        title = "This server is starting"
+        remedy = "Try again in a few seconds."
+    has_public_message = isinstance(error, AcmeManagerError) and str(error)
+    validation_errors = error.complaints if isinstance(error, InvalidRequest) else ()
+    detail = without_credentials(str(error), current_request(), services().tokens) if has_public_message else ""
     if isinstance(error, RateLimited):  # programs rely on the seconds in the API's message
         detail = re.sub(r"retry after \d+s$", f"try again in {span(error.retry_after)}", detail)
     return {
         "title": title,
         "detail": detail,
         "remedy": remedy,
-        "fields": {one.where: in_plain_words(one.message) for one in complaints if one.where},
-        "others": [one.message for one in complaints if not one.where],
+        "fields": {
+            field_error.where: in_plain_words(field_error.message)
+            for field_error in validation_errors
+            if field_error.where
+        },
+        "others": [field_error.message for field_error in validation_errors if not field_error.where],
         "changes": error.changes if isinstance(error, Outdated) else (),
     }
 
@@ -227,23 +240,24 @@ def told(error: BaseException) -> dict[str, Any]:
 def in_plain_words(message: str) -> str:
     """Return a message about a parameter as it is shown next to its field."""
     text = _MISSING.sub("required", _INVALID.sub("", message))
-    for theirs, ours in _PLAIN_WORDS.items():
-        text = text.replace(theirs, ours)
+    for original, replacement in _PLAIN_WORDS.items():
+        text = text.replace(original, replacement)
     return text
 
 
 async def wait_for_copy(there: Callable[[], object]) -> None:
-    """After a form was submitted, wait a few seconds until `there` finds something; until then it may raise NotFound.
+    """After a form submission, wait a few seconds until the change has reached this node.
 
-    If nothing arrives, the page itself reports that it was not found.
+    The callback returns a true value once it has, and may raise NotFound until then. After the timeout, the page itself
+    reports that the object was not found.
     """
     if "said" not in current_request().args:
         return
     signals = services().signals
     with trio.move_on_after(_MOMENT):
         while True:
-            known = signals.now()
+            sequence = signals.now()
             with suppress(NotFound):
                 if there():
                     return
-            await signals.wait(known, None, _MOMENT)
+            await signals.wait(sequence, None, _MOMENT)

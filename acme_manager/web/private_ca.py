@@ -39,8 +39,8 @@ async def revoke_certificate(_viewer: Viewer, form: Form) -> Response:
     """Revoke a certificate by its serial number or PEM."""
     params = RevokeParams(serial=form["serial"], certificate=form["certificate"], force=form.ticked("force"))
     revoked = await revoke(form["issuer"], params)
-    said = "serial-already-revoked" if revoked.already_revoked else "serial-revoked"
-    return go_to("private-ca", issuer=form["issuer"], said=said)
+    flash_key = "serial-already-revoked" if revoked.already_revoked else "serial-revoked"
+    return go_to("private-ca", issuer=form["issuer"], said=flash_key)
 
 
 @private_ca_page.submitted("issuer.add_root", address="root-add")

@@ -1,4 +1,4 @@
-"""`/ui/find`: one search for everything that has a page. Every page opens it with `/` or Ctrl+K."""
+"""`/ui/find`: the global search for everything that has a page. `/` or Ctrl+K opens it on any page."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from acme_manager.web.viewer import Viewer, find_viewer
 
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
 
-_MOST = 8  # of each kind
-_LONGEST = 200  # characters
+_MOST = 8
+_LONGEST = 200
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that was found."""
+    """One search result."""
 
     title: str
     link: str
@@ -40,11 +40,11 @@ class Hit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Searchable = Sequence[tuple[str, Hit]]
-"""What can be found, each with the text that it is found by."""
+"""Possible results, each with the text that a query is matched against."""
 
 
 class Hits(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found of one kind: the first ones, how many there are, and where to see them all."""
+    """The results of one kind: the `first` few, their `total`, and a link to `all` of them."""
 
     kind: str
     first: Sequence[Hit]
@@ -54,33 +54,42 @@ class Hits(msgspec.Struct, frozen=True, kw_only=True):
 
 @routes.get("/find")
 async def find() -> Response:
-    """Show what matches all words; if nothing does, what matches the words that were probably meant."""
-    viewer, typed = await find_viewer(), current_request().args.get("q", "").strip()[:_LONGEST]
-    others = await _others(viewer) if typed else {}
-    found, meant = await _matching(viewer, typed, others) if typed else (), ""
-    if typed and not found:
-        known = await services().catalogue.words(viewer.read_access)
-        known |= {word for each in others.values() for text, _ in each for word in text.split()}
-        meant = await trio.to_thread.run_sync(corrected, typed, known)
-        found = await _matching(viewer, meant, others) if meant != typed.casefold() else ()
-    data = {"meant": meant if found else "", "found": found}
-    return await page_or_json("find.html", viewer, data, q=typed, **data)
+    """Show the results that match all words. If there are none, search again with corrected spelling."""
+    viewer = await find_viewer()
+    query = current_request().args.get("q", "").strip()[:_LONGEST]
+    candidates = await _others(viewer) if query else {}
+    groups = await _matching(viewer, query, candidates) if query else ()
+    corrected_query = ""
+    if query and not groups:
+        vocabulary = await services().catalogue.words(viewer.read_access)
+        vocabulary |= {word for entries in candidates.values() for text, _ in entries for word in text.split()}
+        corrected_query = await trio.to_thread.run_sync(corrected, query, vocabulary)
+        groups = await _matching(viewer, corrected_query, candidates) if corrected_query != query.casefold() else ()
+    data = {"meant": corrected_query if groups else "", "found": groups}
+    return await page_or_json("find.html", viewer, data, q=query, **data)
 
 
 async def _matching(viewer: Viewer, text: str, others: Mapping[str, Searchable]) -> Sequence[Hits]:
     certificates = await services().catalogue.find(viewer.read_access, text, _MOST)
-    first = [
-        Hit(title=title_of(one), link=of_certificate(one), detail=_detail(viewer, one), status=(tone, condition(code)))
-        for one, code, tone in certificates.best
+    certificate_hits = [
+        Hit(
+            title=title_of(certificate),
+            link=of_certificate(certificate),
+            detail=_detail(viewer, certificate),
+            status=(severity, condition(code)),
+        )
+        for certificate, code, severity in certificates.best
     ]
-    found = [Hits(kind="Certificates", first=first, total=certificates.total, all=address("certificates", q=text))]
+    groups = [
+        Hits(kind="Certificates", first=certificate_hits, total=certificates.total, all=address("certificates", q=text))
+    ]
     words = words_in(text)
-    for kind, each in others.items():
-        fitting = [hit for known, hit in each if fits(words, known)]
-        fitting.sort(key=lambda hit: not fits(words, hit.title.casefold()))
-        more = address(kind.lower(), q=text) if kind in {"Hosts", "Tokens"} else ""
-        found.append(Hits(kind=kind, first=fitting[:_MOST], total=len(fitting), all=more))
-    return [one for one in found if one.total]
+    for kind, candidates in others.items():
+        hits = [hit for search_text, hit in candidates if fits(words, search_text)]
+        hits.sort(key=lambda hit: not fits(words, hit.title.casefold()))
+        list_link = address(kind.lower(), q=text) if kind in {"Hosts", "Tokens"} else ""
+        groups.append(Hits(kind=kind, first=hits[:_MOST], total=len(hits), all=list_link))
+    return [group for group in groups if group.total]
 
 
 def _detail(viewer: Viewer, one: Certificate) -> str:
@@ -89,18 +98,21 @@ def _detail(viewer: Viewer, one: Certificate) -> str:
 
 async def _others(viewer: Viewer) -> Mapping[str, Searchable]:
     """Return everything but certificates that the viewer may see, by kind."""
-    known, usable = services(), issuers_of(viewer.token)
-    pages = (*(one for _, entries in menu_of(viewer) for one in entries), *actions_of(viewer))
+    app_services = services()
+    is_usable_issuer = issuers_of(viewer.token)
+    pages = (*(entry for _, entries in menu_of(viewer) for entry in entries), *actions_of(viewer))
     return {
-        "Pages": [(f"{one.title} {one.words}".casefold(), Hit(title=one.title, link=one.address)) for one in pages],
-        "Hosts": await _hosts(viewer, known.reports.all().values()),
-        "Tokens": [
-            (searchable(f"{one.purpose} {one.id}"), _of_token(one))
-            for one in known.tokens.list()
-            if one.purpose and (viewer.oversees or viewer.manages(one.username))
+        "Pages": [
+            (f"{entry.title} {entry.words}".casefold(), Hit(title=entry.title, link=entry.address)) for entry in pages
         ],
-        "Owners": _with_certificates("owner", known.owners.all() if viewer.sees_all else ()),
-        "Issuers": _with_certificates("issuer", filter(usable, known.settings.issuers)),
+        "Hosts": await _hosts(viewer, app_services.reports.all().values()),
+        "Tokens": [
+            (searchable(f"{token.purpose} {token.id}"), _of_token(token))
+            for token in app_services.tokens.list()
+            if token.purpose and (viewer.oversees or viewer.manages(token.username))
+        ],
+        "Owners": _with_certificates("owner", app_services.owners.all() if viewer.sees_all else ()),
+        "Issuers": _with_certificates("issuer", filter(is_usable_issuer, app_services.settings.issuers)),
     }
 
 
@@ -113,13 +125,18 @@ def _with_certificates(field: str, names: Iterable[str]) -> Searchable:
 
 
 async def _hosts(viewer: Viewer, reports: Iterable[HostReport]) -> Searchable:
-    """Return the visible hosts; who sees only some certificates of an owner sees the hosts that have these."""
-    access, sees, turns = viewer.read_access, services().certificates.sees, Checkpoints()
-    found = dict[tuple[str, str], Hit]()
-    for one in tuple(reports):
-        name, has = one.report.host, one.report.certificates
-        if viewer.sees(one.owner) and (not access.limited or any(sees(access, each.key(one.owner)) for each in has)):
-            detail = one.owner if viewer.sees_all else ""
-            found[name, one.owner] = Hit(title=name, link=address("hosts", q=name), detail=detail)
-        await turns.take()
-    return [(name.casefold(), hit) for (name, _), hit in sorted(found.items())]
+    """Return the visible hosts. A viewer who is limited to some certificates sees only the hosts that have them."""
+    access = viewer.read_access
+    sees = services().certificates.sees
+    checkpoints = Checkpoints()
+    hits = dict[tuple[str, str], Hit]()
+    for report in tuple(reports):
+        name = report.report.host
+        installed = report.report.certificates
+        if viewer.sees(report.owner) and (
+            not access.limited or any(sees(access, entry.key(report.owner)) for entry in installed)
+        ):
+            detail = report.owner if viewer.sees_all else ""
+            hits[name, report.owner] = Hit(title=name, link=address("hosts", q=name), detail=detail)
+        await checkpoints.take()
+    return [(name.casefold(), hit) for (name, _), hit in sorted(hits.items())]

@@ -1,4 +1,4 @@
-"""The whole site: the API and the pages."""
+"""The ASGI application that combines the API, the web UI and the ACME server."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from acme_manager.web import (
 )
 from acme_manager.web.page import TLS, problem_page, wants_json
 
-# Nothing from other hosts, nothing inline, and no other site may put us into a frame.
+# Forbid resources from other hosts, inline scripts and styles, and framing.
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
@@ -89,9 +89,9 @@ PAGES: tuple[Blueprint, ...] = (
 
 
 class Site(Api):
-    """The ASGI application that serves API, pages and ACME clients. It starts no tasks, and opens nothing.
+    """The ASGI application that serves the API, the web UI and ACME clients.
 
-    `tls` is what it is served with.
+    It starts no tasks and opens no connections. `tls` is the TLS setup of its listener.
     """
 
     def __init__(
@@ -115,8 +115,8 @@ class Site(Api):
 
     async def handle_user_exception(self, error: Exception | BaseExceptionGroup) -> Response | HTTPException:
         """Return errors below `/ui/` as a page, unless the caller wants JSON."""
-        answered = await super().handle_user_exception(error)
+        response = await super().handle_user_exception(error)
         is_page = current_request().path.startswith("/ui/") and not wants_json()
-        if is_page and isinstance(answered, Response) and answered.status_code >= 400:
-            return await problem_page(error, answered)
-        return answered
+        if is_page and isinstance(response, Response) and response.status_code >= 400:
+            return await problem_page(error, response)
+        return response

@@ -48,8 +48,8 @@ async def form(viewer: Viewer, form: Form, error: BaseException | None) -> Respo
     if is_first_visit and owner in services().teams.all():
         edited = owner
     team = services().teams.all().get(edited, Team())
-    present = _form_of(team)
-    form = based_on(present if is_first_visit else form, present, error)
+    stored_form = _form_of(team)
+    form = based_on(stored_form if is_first_visit else form, stored_form, error)
     return await page(
         "team_form.html",
         viewer,
@@ -69,7 +69,7 @@ async def change(_viewer: Viewer, form: Form) -> Response:
     owner = _owner(form)
     edited = form.sent.get("edited", "")
 
-    def update(current: Team) -> Team:
+    def apply_form_to_team(current: Team) -> Team:
         if not edited and owner in services().teams.all():
             raise InvalidRequest("A team with this name exists. Edit that team, or choose another name.", "owner")
         if edited and edited != owner:
@@ -79,7 +79,7 @@ async def change(_viewer: Viewer, form: Form) -> Response:
         check_basis(form, _form_of(current))
         return _team_of(form)
 
-    await change_team(owner, update)
+    await change_team(owner, apply_form_to_team)
     return go_to("teams", said="team-changed")
 
 

@@ -1,4 +1,4 @@
-"""Templates, in an environment of our own: undefined names are errors, and everything is escaped."""
+"""Renders Jinja templates and serves static assets. Undefined names are errors, and all values are escaped."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ _MARKED_UP = r"""
 """
 _IN_MESSAGES = re.compile(f"({_MARKED_UP})", re.VERBOSE)
 _WITH_LINKS = re.compile(rf"({_MARKED_UP} | https://\S*[\w/=-])", re.VERBOSE)
-_COMMAND = re.compile("`(acme-manager-\\w+|systemctl|journalctl|vault) ")  # what people enter as it is
+_COMMAND = re.compile("`(acme-manager-\\w+|systemctl|journalctl|vault) ")  # commands that users run verbatim
 _COPY = Markup(' <button type="button" class="copy" data-copy="{}" hidden>Copy</button>')
-_LONGEST_LINK = 80  # characters shown of one
+_LONGEST_LINK = 80
 
 _INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
 SAID: Mapping[str, str] = {
@@ -92,23 +92,25 @@ routes = Blueprint("ui_assets", __name__, url_prefix="/ui/static")
 
 _TYPES = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
 _FOREVER = "public, max-age=31536000, immutable"  # the URL changes with the content
-_NOT_AT_ALL = "no-store"  # a page from a node of another version asked for other content
+_NOT_AT_ALL = "no-store"  # for a page from a node of another version, which expects other content
 
 
 class _Asset:
     def __init__(self, content: bytes, type: str) -> None:
-        self.content, self.packed, self.type = content, gzip.compress(content, mtime=0), type
+        self.content = content
+        self.packed = gzip.compress(content, mtime=0)
+        self.type = type
         self.digest = hashlib.sha256(content).hexdigest()[:16]
 
 
 @functools.cache
 def _assets() -> Mapping[str, _Asset]:
-    found = {}
+    assets = {}
     for entry in resources.files("acme_manager.web").joinpath("static").iterdir():
-        kind = _TYPES.get(entry.name[entry.name.rfind(".") :])
-        if kind is not None:
-            found[entry.name] = _Asset(entry.read_bytes(), kind)
-    return found
+        content_type = _TYPES.get(entry.name[entry.name.rfind(".") :])
+        if content_type is not None:
+            assets[entry.name] = _Asset(entry.read_bytes(), content_type)
+    return assets
 
 
 def asset_url(name: str) -> str:
@@ -119,28 +121,32 @@ def asset_url(name: str) -> str:
 @routes.get("/<name>")
 async def asset(name: str) -> Response:
     """Return a file of the UI. No login is required, as the login page needs it."""
-    found = _assets().get(name) or abort(404)
-    kept = _FOREVER if current_request().args.get("v", found.digest) == found.digest else _NOT_AT_ALL
-    headers = {"Cache-Control": kept, "X-Content-Type-Options": "nosniff", "Vary": "Accept-Encoding"}
+    static_asset = _assets().get(name) or abort(404)
+    cache_control = (
+        _FOREVER if current_request().args.get("v", static_asset.digest) == static_asset.digest else _NOT_AT_ALL
+    )
+    headers = {"Cache-Control": cache_control, "X-Content-Type-Options": "nosniff", "Vary": "Accept-Encoding"}
     if "gzip" in current_request().headers.get("Accept-Encoding", ""):
-        return Response(found.packed, headers=headers | {"Content-Encoding": "gzip"}, content_type=found.type)
-    return Response(found.content, headers=headers, content_type=found.type)
+        return Response(
+            static_asset.packed, headers=headers | {"Content-Encoding": "gzip"}, content_type=static_asset.type
+        )
+    return Response(static_asset.content, headers=headers, content_type=static_asset.type)
 
 
 def _visible(value: object) -> object:
-    """Replace misleading characters in what a template shows by a visible mark."""
+    """Replace misleading characters in a template's output with the Unicode replacement character."""
     return _UNSEEN.sub("\ufffd", value) if type(value) is str and not value.isprintable() else value
 
 
 def _message(sentence: str, *, links: bool = False) -> Markup:
-    """Mark up code and times in a message, and links if it may have some, such as that with which a CA unpauses names.
+    """Mark up code and times in a message. Markup is returned unchanged.
 
-    What is marked up already stays as it is.
+    If links are allowed, URLs become links too, such as the URL at which a CA unpauses names.
     """
     if isinstance(sentence, Markup):
         return sentence
     parts = (_WITH_LINKS if links else _IN_MESSAGES).split(str(_visible(sentence)))
-    return Markup().join(_marked_up(part) if at % 2 else part for at, part in enumerate(parts))
+    return Markup().join(_marked_up(part) if index % 2 else part for index, part in enumerate(parts))
 
 
 def _marked_up(part: str) -> str:
@@ -150,7 +156,9 @@ def _marked_up(part: str) -> str:
     if part.startswith("https:"):
         link = Markup('<a href="{}" rel="noopener noreferrer" target="_blank">{}</a>')
         return link.format(part, shortened(part, _LONGEST_LINK))
-    return part if part.startswith("'") else filters.instant(part.removesuffix(" UTC"))
+    if part.startswith("'"):
+        return part
+    return filters.instant(part.removesuffix(" UTC"))
 
 
 def _breakable(name: str) -> Markup:
@@ -159,7 +167,7 @@ def _breakable(name: str) -> Markup:
 
 
 class _Unindented(Extension):
-    """Removes the indentation of templates, which is for their readers and would be a fifth of a table's page."""
+    """Removes the indentation of templates, which would make up a fifth of a page with a table."""
 
     def preprocess(self, source: str, name: str | None, filename: str | None = None) -> str:  # noqa: ARG002
         return _INDENTATION.sub("", source)
@@ -181,22 +189,23 @@ _environment.filters.update(breakable=_breakable, message=_message, **filters.FI
 
 
 async def render(template: str, context: dict[str, Any]) -> str:
-    """Render a template, while other tasks get their turns. If it is not ready, it is compiled first, in a thread."""
+    """Render a template, yielding to other tasks in between. On first use, it is compiled in a thread."""
     if template not in _ready:
         await trio.to_thread.run_sync(compile_with_parts, template)
-    pieces, turns = list[str](), Checkpoints()
+    pieces = list[str]()
+    checkpoints = Checkpoints()
     for piece in _environment.get_template(template).generate(context):
         pieces.append(piece)
-        await turns.take()
+        await checkpoints.take()
     return "".join(pieces)
 
 
 def compile_with_parts(template: str) -> None:
-    """Compile a template, and those that it uses."""
+    """Compile a template, and all templates that it extends, imports or includes."""
     _environment.get_template(template)
     loader = _environment.loader
     assert loader is not None
-    for used in _USED.findall(loader.get_source(_environment, template)[0]):
-        if used not in _ready:
-            compile_with_parts(used)
+    for dependency in _USED.findall(loader.get_source(_environment, template)[0]):
+        if dependency not in _ready:
+            compile_with_parts(dependency)
     _ready.add(template)

@@ -1,6 +1,6 @@
-"""`/ui/tokens`: API tokens. Administrators, and teams for themselves, create, replace, rotate and revoke them.
+"""`/ui/tokens`: the pages that create, replace, rotate and revoke API tokens.
 
-A new secret is shown once.
+Administrators manage all tokens, and teams their own. A new secret is shown only once.
 """
 
 from __future__ import annotations
@@ -36,29 +36,30 @@ from acme_manager.web.viewer import Viewer, find_viewer
 
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
-_SOON = 14 * 86400.0  # seconds; tokens that expire sooner are marked
+_SOON = 14 * 86400.0
 _DEFAULT_DAYS = 90
 _YEAR_DAYS = 365
-_SHORT = timedelta(days=180)  # once a token can be renewed for less than this, the list offers to extend that
+_SHORT = timedelta(days=180)  # the list offers to extend a shorter renewal period
 _RATE_FIELDS = frozenset({"rate_limit_window", "rate_limit_max_requests"})  # only administrators set them
 
 
 @routes.get("/tokens")
 async def tokens() -> Response:
-    """Show all tokens, or return them by ID to programs, as the Go original does but without hashes."""
-    viewer, args = await find_viewer(), current_request().args
+    """Show the visible tokens, or return them as JSON by ID, like the Go implementation but without hashes."""
+    viewer = await find_viewer()
+    args = current_request().args
     if not viewer.sees_all:
         viewer.require_manager(viewer.owner)
     words = words_in(args.get("q", ""))
     sees_people = viewer.oversees or viewer.leads
     creator = args.get("created_by", "") if sees_people else ""
     visible = [token for token in services().tokens.list() if viewer.sees(token.username)]
-    found = [token for token in created_by(visible, creator) if _fits(token, words, sees_people=sees_people)]
-    found.sort(key=lambda one: (one.username, one.id))
+    matching_tokens = [token for token in created_by(visible, creator) if _fits(token, words, sees_people=sees_people)]
+    matching_tokens.sort(key=lambda token: (token.username, token.id))
     now = services().clock.now()
     renewable = services().tokens.keep(formats.RENEWED_TOKENS)
-    hosts = Counter(id for report in services().reports.all().values() for id in report.senders)
-    data = {one.id: without_hash(one, public=viewer.public) for one in found}
+    hosts = Counter(token_id for report in services().reports.all().values() for token_id in report.senders)
+    data = {token.id: without_hash(token, public=viewer.public) for token in matching_tokens}
     return await page_or_json(
         "tokens.html",
         viewer,
@@ -69,7 +70,7 @@ async def tokens() -> Response:
         sees_people=sees_people,
         creator=creator,
         creators=sorted({token.creator for token in visible if token.creator}) if sees_people else (),
-        **part_of(found, lambda one: (one, *_state(one, now), renewable and _needs_more(one, now))),
+        **part_of(matching_tokens, lambda token: (token, *_state(token, now), renewable and _needs_more(token, now))),
     )
 
 
@@ -77,19 +78,19 @@ async def tokens() -> Response:
 async def create_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form for a new token, filled in with what was typed before a session ended."""
     viewer.require_manager(viewer.owner)
-    known = existing(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    certificate = existing(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
     if error or "scope" in form.fields:
         return await _form_page(
-            viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], certificate=known
+            viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], certificate=certificate
         )
-    if known is None:
+    if certificate is None:
         params = TokenParams(username=viewer.owner, scope=(Scope.READ,))
         return await _form_page(viewer, services().tokens.default_validity(params, _DEFAULT_DAYS))
-    names = tuple(str(one) for one in known.identifiers)
-    purpose = f"hosts with {title_of(known)}"[:100]
-    params = TokenParams(username=known.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
+    names = tuple(str(identifier) for identifier in certificate.identifiers)
+    purpose = f"hosts with {title_of(certificate)}"[:100]
+    params = TokenParams(username=certificate.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
     params = services().tokens.default_validity(params, _YEAR_DAYS, HOST_RENEWABLE_DAYS)
-    return await _form_page(viewer, params, certificate=known)
+    return await _form_page(viewer, params, certificate=certificate)
 
 
 @create_page.submitted("token.create")
@@ -108,8 +109,10 @@ async def replace_page(viewer: Viewer, form: Form, error: BaseException | None) 
     """Show the form, filled in with a token's current values, or with what was typed before a session ended."""
     token = _managed(viewer, form)
     if error or "scope" in form.fields:
-        seen = "" if error else form["known"]
-        return await _form_page(viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], known=seen)
+        expected_version = "" if error else form["known"]
+        return await _form_page(
+            viewer, _params(viewer, form), error, most=form["rate_limit_max_requests"], known=expected_version
+        )
     return await _form_page(viewer, attrs.evolve(params_of(token), renewable_for=_remaining_renewal(token)))
 
 
@@ -123,14 +126,16 @@ def _remaining_renewal(token: Token) -> str:
 
 @replace_page.submitted("token.replace")
 async def replace(viewer: Viewer, form: Form) -> Response:
-    """Change a token's rights, and give it a new secret unless it keeps that."""
-    old = _managed(viewer, form)
-    sent = {*form.fields, "scope"} & ALL_FIELDS  # a browser sends nothing for boxes that are not ticked
+    """Change a token's permissions, and give it a new secret unless `keep_secret` is selected."""
+    old_token = _managed(viewer, form)
+    submitted_fields = {*form.fields, "scope"} & ALL_FIELDS  # a browser sends nothing for boxes that are not ticked
     if not viewer.admin:
-        sent = (sent | {"purpose"}) - _RATE_FIELDS
+        submitted_fields = (submitted_fields | {"purpose"}) - _RATE_FIELDS
     params = _allowed(viewer, _params(viewer, form))
-    token, bearer = await services().tokens.replace(params, sent=sent, known=form["known"], by=current_request().who)
-    note_token(token, old)
+    token, bearer = await services().tokens.replace(
+        params, sent=submitted_fields, known=form["known"], by=current_request().who
+    )
+    note_token(token, old_token)
     return await _show_secret(viewer, token, bearer) if bearer else go_to("tokens", said="token-changed")
 
 
@@ -151,26 +156,26 @@ async def rotate_page(viewer: Viewer, form: Form, error: BaseException | None) -
 @rotate_page.submitted("token.rotate")
 async def rotate(viewer: Viewer, form: Form) -> Response:
     """Give a token a new secret with the same rights and expiry date, and show the secret once."""
-    old = _managed(viewer, form)
-    purpose = old.purpose
+    old_token = _managed(viewer, form)
+    purpose = old_token.purpose
     if not viewer.admin:
-        if old.expires == NEVER:
+        if old_token.expires == NEVER:
             raise InvalidRequest(
                 "this token never expires, so only an administrator can rotate its secret: choose Replace instead, "
                 "and set 'Valid for'"
             )
-        services().tokens.check_lifetime(old)
-        if not (host_of(old) and old.scope == (Scope.READ,)):  # a host is found by the purpose of its token
+        services().tokens.check_lifetime(old_token)
+        if not (host_of(old_token) and old_token.scope == (Scope.READ,)):  # a host is found by the purpose of its token
             purpose = with_maker(purpose, viewer.name)
     token, bearer = await services().tokens.rotate(
-        old.id, known=form["known"], by=current_request().who, purpose=purpose
+        old_token.id, known=form["known"], by=current_request().who, purpose=purpose
     )
     return await _show_secret(viewer, token, bearer)
 
 
 @submitted(routes, "token-limit", "token.limit")
 async def limit(viewer: Viewer, form: Form) -> Response:
-    """Let a token of the first release see only certificates that it can change."""
+    """Restrict a token from the first release to reading only the certificates that it can change."""
     await services().tokens.limit_reading(_managed(viewer, form).id)
     return go_to("tokens", said="token-limited")
 
@@ -178,30 +183,33 @@ async def limit(viewer: Viewer, form: Form) -> Response:
 @submitted(routes, "token-renewal", "token.allow_renewal")
 async def allow_renewal(viewer: Viewer, form: Form) -> Response:
     """Let the holder of a token renew it for a year from now on, or for as long as its team allows."""
-    old = _managed(viewer, form)
-    note_token(await services().tokens.allow_renewal(old.id, f"{_renewal_days(old)}d"), old)
+    old_token = _managed(viewer, form)
+    note_token(await services().tokens.allow_renewal(old_token.id, f"{_renewal_days(old_token)}d"), old_token)
     return go_to("tokens", said="token-renewable")
 
 
 @form_page(routes, "token-revoke")
 async def revoke_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Ask for confirmation; a host has a page of its own for that."""
+    """Ask for confirmation before a token is revoked. A host's token redirects to the page that removes the host."""
     token = _managed(viewer, form)
     if error is None and host_of(token):
         return go_to("host-remove", id=token.id)
-    known, hosts = mark(token), services().host_access.hosts_using(token)
+    version = mark(token)
+    hosts = services().host_access.hosts_using(token)
     accounts = services().acme_clients.accounts_of_token(token.id)
     orphans = [
-        title_of(one) for one in services().certificates.list(Access(token.username)) if one.acme_account in accounts
+        title_of(certificate)
+        for certificate in services().certificates.list(Access(token.username))
+        if certificate.acme_account in accounts
     ]
     return await page(
-        "token_revoke.html", viewer, token=token, known=known, hosts=hosts, orphans=orphans, failure=error
+        "token_revoke.html", viewer, token=token, known=version, hosts=hosts, orphans=orphans, failure=error
     )
 
 
 @revoke_page.submitted("token.revoke")
 async def revoke(viewer: Viewer, form: Form) -> Response:
-    """Revoke a token for good."""
+    """Revoke a token permanently."""
     token = _managed(viewer, form)
     note_revoked(token)
     form.require_typed(token.username)
@@ -210,7 +218,7 @@ async def revoke(viewer: Viewer, form: Form) -> Response:
 
 
 def _managed(viewer: Viewer, form: Form) -> Token:
-    """Return the token that a form is about. Raises TokenNotFound, also if it is not theirs."""
+    """Return the token that a form refers to. Raises TokenNotFound, also if the viewer may not manage the token."""
     current_request().audited = form["id"]
     viewer.require_manager(viewer.owner)
     token = services().tokens.get(form["id"])
@@ -220,7 +228,10 @@ def _managed(viewer: Viewer, form: Form) -> Token:
 
 
 def _allowed(viewer: Viewer, params: TokenParams) -> TokenParams:
-    """Return a token as somebody may make it: those of a team end, and say whose they are. Raises InvalidRequest."""
+    """Apply the rules for non-administrators to the parameters of a token. Raises InvalidRequest.
+
+    A team's token must expire, can't have its own rate limit, and names its creator in its purpose.
+    """
     if viewer.admin:
         return params
     if not params.duration:
@@ -242,7 +253,7 @@ def _params(viewer: Viewer, form: Form) -> TokenParams:
         rate_limit_max_requests=form.number("rate_limit_max_requests"),
         domains=form.words("domains"),
         issuers=form.words("issuers"),
-        keep_secret=viewer.admin and form.ticked("keep_secret"),  # those of a team have to end
+        keep_secret=viewer.admin and form.ticked("keep_secret"),  # a team's secrets must expire
     )
 
 
@@ -255,7 +266,7 @@ async def _form_page(
     known: str = "",
     certificate: Certificate | None = None,
 ) -> Response:
-    """Show the form; `most` is the maximum number of requests as it was typed, `known` the token that was looked at."""
+    """Render the token form. `expected_version` identifies the state of the token when the user opened the form."""
     tokens = services().tokens
     token = tokens.get(params.id) if params.id else None
     return await page(
@@ -278,16 +289,16 @@ async def _form_page(
 
 async def _show_secret(viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None) -> Response:
     endpoint = server_endpoint()
-    recipes: Sequence[Guide] = ()
+    setup_guides: Sequence[Guide] = ()
     if certificate is not None and token.write_access.covers(certificate):
-        recipes = guides(certificate, endpoint, bearer, client_only=await is_client_only(certificate))
+        setup_guides = guides(certificate, endpoint, bearer, client_only=await is_client_only(certificate))
     return await page(
         "token_made.html",
         viewer,
         token=token,
         bearer=bearer,
         certificate=certificate,
-        guides=recipes,
+        guides=setup_guides,
         endpoint=endpoint,
     )
 
@@ -299,14 +310,14 @@ def _fits(token: Token, words: Words, *, sees_people: bool) -> bool:
 
 
 def _state(token: Token, now: datetime) -> tuple[str, str]:
-    """Return a token's state: tone and label."""
+    """Return the severity and label of a token's expiry status."""
     if token.expires == NEVER:
         return "warn", "Never expires"
-    ends = moment(token.expires)
-    if ends is None or ends <= now:
-        return "bad", "Expired" if ends else "Unreadable"
-    soon = (ends - now).total_seconds() < _SOON
-    return ("warn", "Expires soon") if soon else ("good", "Valid")
+    expires_at = moment(token.expires)
+    if expires_at is None or expires_at <= now:
+        return "bad", "Expired" if expires_at else "Unreadable"
+    expires_soon = (expires_at - now).total_seconds() < _SOON
+    return ("warn", "Expires soon") if expires_soon else ("good", "Valid")
 
 
 def _renewal_days(token: Token) -> int:
@@ -314,6 +325,6 @@ def _renewal_days(token: Token) -> int:
 
 
 def _needs_more(token: Token, now: datetime) -> bool:
-    """Return whether an administrator may want to let a token be renewed for longer."""
+    """Return whether a valid, expiring token can't be renewed, or only for a short time."""
     until = moment(token.renewal.until) if token.renewal else None
     return token.expires != NEVER and now < end_of(token.expires) and (until is None or until - now < _SHORT)

@@ -1,4 +1,4 @@
-"""The viewer of a page, and their rights."""
+"""Identifies the user of the web UI, and checks their permissions."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ COOKIE = "acme_manager_session"
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Viewer:
-    """An administrator sees and does everything, but can't get private keys; an owner sees only their own certificates.
+    """The user or API client that requests a page, with their permissions.
 
-    An `auditor` sees what administrators see, and does nothing but what they may do as an owner. If `ui.public_read` is
-    set, everyone can see everything but change nothing: `public`.
+    An administrator can see and do everything except download private keys. An owner sees only their own certificates.
+    An `auditor` sees as much as an administrator, but can change only what they may as an owner. If `ui.public_read` is
+    set, anonymous (`public`) viewers can see everything and change nothing.
     """
 
     name: str
@@ -33,13 +34,13 @@ class Viewer:
     public: bool = False
     owner: str = ""
     scope: tuple[Scope, ...] = ()
-    session: Session | None = None  # None: the public, or a program that sends its token or key
-    purpose: str = ""  # of the token or API key that they use
+    session: Session | None = None  # None for anonymous viewers, and for API clients that send a token or key
+    purpose: str = ""  # of the viewer's token or API key
     token: Token | None = attrs.field(default=None, repr=False)  # the token that an owner logged in with, if any
     form_token: str = attrs.field(default="", repr=False)
-    others: Collection[str] = ()  # the owners that they can change to
-    names: tuple[str, ...] = ()  # patterns; the owner's certificates that they are limited to, without a token
-    leads: bool = False  # whether they are a member of the team (domain/team.py) that the owner is
+    others: Collection[str] = ()  # the owners that the viewer can switch to
+    names: tuple[str, ...] = ()  # name patterns that limit a viewer who has no token
+    leads: bool = False  # whether the owner is a team (domain/team.py) with the viewer as a member
 
     @property
     def actor(self) -> str:
@@ -50,17 +51,17 @@ class Viewer:
 
     @property
     def oversees(self) -> bool:
-        """Whether what only administrators see is shown."""
+        """Whether the viewer is an administrator or an auditor."""
         return self.admin or self.auditor
 
     @property
     def sees_all(self) -> bool:
-        """Whether all owners' certificates are shown."""
+        """Whether the viewer can see the certificates of all owners."""
         return self.oversees or self.public
 
     @property
     def read_access(self) -> Access:
-        """The certificates that are shown."""
+        """The certificates that the viewer can see."""
         if self.sees_all:
             return EVERYTHING
         return self.token.read_access if self.token is not None else Access(self.owner, self.names)
@@ -73,22 +74,26 @@ class Viewer:
         return Access(self.owner, self.names) if self.names else self.read_access
 
     def sees(self, owner: str) -> bool:
-        """Return whether that owner's data is shown."""
+        """Return whether the viewer can see an owner's data."""
         return self.sees_all or owner == self.owner
 
     def may(self, scope: Scope, owner: str | None = None) -> bool:
         """Return whether the viewer has a scope, for that owner's certificates if one is given."""
-        looks = self.auditor and scope == Scope.READ
-        return self.admin or looks or (Scope(scope).given_by(self.scope) and owner in {None, self.owner})
+        is_auditor_read = self.auditor and scope == Scope.READ
+        return self.admin or is_auditor_read or (Scope(scope).given_by(self.scope) and owner in {None, self.owner})
 
     def may_change(self, scope: Scope, id: CertificateId) -> bool:
-        """Return whether the viewer has a scope for a certificate, and no list of their token excludes it."""
+        """Return whether the viewer has a scope for a certificate that their token's restrictions don't exclude."""
         return self.may(scope, id.owner) and (
             not self.write_access.limited or services().certificates.sees(self.write_access, id.key)
         )
 
     def require(self, scope: Scope, owner: str, key: str) -> None:
-        """Raise CertificateNotFound if it is another owner's, as if it didn't exist; NotAuthenticated; MissingScope."""
+        """Check that the viewer has a scope for an owner's certificate.
+
+        Raises CertificateNotFound if the viewer can't see the owner, so that its existence stays hidden. Otherwise
+        raises NotAuthenticated, ReadOnly or MissingScope.
+        """
         if not self.sees(owner):
             raise CertificateNotFound(key)
         self.require_login()
@@ -96,27 +101,30 @@ class Viewer:
             raise ReadOnly if self.auditor and owner != self.owner else MissingScope(scope)
 
     def require_login(self) -> None:
-        """Raise NotAuthenticated for what the public does not see: who did what, and addresses within networks."""
+        """Raise NotAuthenticated for anonymous viewers, who must not see user activity or internal addresses."""
         if self.public:
             raise NotAuthenticated("log in first")
 
     def require_admin(self) -> None:
-        """Raise NotAuthenticated or AdministratorsOnly."""
+        """Raise NotAuthenticated, ReadOnly or AdministratorsOnly unless the viewer is an administrator."""
         self.require_login()
         if not self.admin:
             raise ReadOnly if self.auditor else AdministratorsOnly
 
     def manages(self, owner: str = "") -> bool:
-        """Return whether the viewer may let others in for an owner, or for any."""
+        """Return whether the viewer may grant access (tokens, hosts) for an owner, or for some owner if none is given."""
         return self.admin or (self.leads and owner in {"", self.owner})
 
     def require_manager(self, owner: str) -> None:
-        """Raise NotAuthenticated or AdministratorsOnly if they may not."""
+        """Raise NotAuthenticated, ReadOnly or AdministratorsOnly unless the viewer may grant access for the owner."""
         if not self.manages(owner):
             self.require_admin()
 
     def acting_for(self, owner: str) -> Token:
-        """Return the caller for the services. Administrators have no token, so they get one with all scopes."""
+        """Return the token with which services act for the viewer.
+
+        Administrators get a synthetic one with all scopes.
+        """
         if self.token is not None:
             return self.token
         if self.admin:
@@ -132,7 +140,7 @@ class Viewer:
 
 
 async def find_viewer() -> Viewer:
-    """Return who sent this request. Raises NotAuthenticated, and StorageUnavailable if sessions can't be opened."""
+    """Return the viewer of this request. Raises NotAuthenticated, or StorageUnavailable if sessions can't be read."""
     if "viewer" not in g:
         g.seen = services().signals.mark  # before the page's data is read, so that it misses no change
         g.viewer = await _find()
@@ -140,7 +148,8 @@ async def find_viewer() -> Viewer:
         request = current_request()
         request.owner = g.viewer.owner
         if not g.viewer.public:
-            request.actor, request.purpose = g.viewer.actor, g.viewer.purpose
+            request.actor = g.viewer.actor
+            request.purpose = g.viewer.purpose
     return cast("Viewer", g.viewer)
 
 
@@ -153,10 +162,14 @@ async def find_overseer() -> Viewer:
 
 
 async def _find() -> Viewer:
-    request, tokens = current_request(), services().tokens
-    if key := request.headers.get("X-API-Key", ""):
-        known = check_api_key(key)
-        return Viewer(name="administrator", admin=not known.read_only, auditor=known.read_only, purpose=known.purpose)
+    request = current_request()
+    tokens = services().tokens
+    key = request.headers.get("X-API-Key", "")
+    if key:
+        api_key = check_api_key(key)
+        return Viewer(
+            name="administrator", admin=not api_key.read_only, auditor=api_key.read_only, purpose=api_key.purpose
+        )
     if sends_token():
         token = tokens.authenticate(bearer_of(request.headers["Authorization"]))
         refuse_report_only(token)
@@ -173,7 +186,7 @@ async def _find() -> Viewer:
 async def _of_session(session: Session) -> Viewer:
     sessions = services().sessions
     granted = sessions.granted_to(session)
-    own = granted.get(session.owner)
+    grant = granted.get(session.owner)
     return Viewer(
         name=session.name,
         admin=session.admin,
@@ -184,7 +197,7 @@ async def _of_session(session: Session) -> Viewer:
         purpose=sessions.purpose_of(session),
         token=sessions.token_of(session) if session.proof is Proof.TOKEN else None,
         form_token=await sessions.form_token(session.id),
-        others=[one for one in granted if one != session.owner],
-        names=own.names if own else (),
+        others=[owner for owner in granted if owner != session.owner],
+        names=grant.names if grant else (),
         leads=sessions.leads(session),
     )
