@@ -1,1 +1,1 @@
-"""http-01 responses served by web servers other than ours: storing the responses for them, and removing them."""
+"""Stores and removes the http-01 responses that external web servers serve."""

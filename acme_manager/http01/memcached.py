@@ -1,4 +1,4 @@
-"""Responses in memcached, where web servers look them up by path: nginx with `memcached_pass` and the key `$uri`."""
+"""Stores http-01 responses in memcached, keyed by path, as nginx reads them with `memcached_pass` and `$uri`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from acme_manager.errors import ChallengeFailed
 from acme_manager.http01.store import WELL_KNOWN, Store, missing
 from acme_manager.util.concurrency import together
 
-_EXPIRY = 86400  # seconds; leftovers expire automatically, but not before the longest order ends
-_PATIENCE = 5.0  # seconds per server
+_EXPIRY = 86400  # leftovers expire automatically, but not before the longest order ends
+_PATIENCE = 5.0
 _LONGEST_LINE = 1024
 
 
@@ -27,7 +27,7 @@ class Memcached(Store):
 
     @classmethod
     def at(cls, place: Mapping[str, str]) -> Memcached:
-        """Return the store that `place` describes. Raises ChallengeFailed."""
+        """Recreate the store from the result of `describe_location`. Raises ChallengeFailed."""
         try:
             return cls(tuple(map(parse_server, place.get("servers", "").split(","))))
         except ValueError as error:
@@ -42,7 +42,7 @@ class Memcached(Store):
 
     @override
     async def put(self, token: str, answer: str) -> None:
-        """One server is enough: another one that is down must not prevent renewals."""
+        """Store the response on all servers. One success is enough: a server that is down must not block renewals."""
         command = f"set /{WELL_KNOWN}/{token} 0 {_EXPIRY} {len(answer)}\r\n{answer}"  # it is ASCII
         missing(await self._each(command.encode("ascii"), {"STORED"}), len(self.servers))
 
@@ -53,20 +53,21 @@ class Memcached(Store):
             raise ChallengeFailed("; ".join(failures))
 
     async def _each(self, command: bytes, good: set[str]) -> list[str]:
-        """Send a command to all servers, and return one sentence for each that failed."""
+        """Send a command to all servers, and return an error message for each server that failed."""
 
-        async def one(server: Server) -> str:
+        async def try_command_on_server(server: Server) -> str:
             try:
                 with trio.fail_after(_PATIENCE):
-                    said = await _ask(server, command)
+                    reply = await _ask(server, command)
             except trio.TooSlowError:
-                said = f"no response within {_PATIENCE:g} s"
+                reply = f"no response within {_PATIENCE:g} s"
             except (OSError, trio.BrokenResourceError) as error:
-                said = f"the connection failed: {error}"
-            where = f"memcached server {join_host_port(*server)}"
-            return "" if said in good else f"{where}: {said or 'it closed the connection'}"
+                reply = f"the connection failed: {error}"
+            server_label = f"memcached server {join_host_port(*server)}"
+            return "" if reply in good else f"{server_label}: {reply or 'it closed the connection'}"
 
-        return [one for one in await together(one, self.servers) if one]
+        errors = await together(try_command_on_server, self.servers)
+        return [error for error in errors if error]
 
 
 async def _ask(server: Server, command: bytes) -> str:
@@ -75,8 +76,8 @@ async def _ask(server: Server, command: bytes) -> str:
         await stream.send_all(command + b"\r\n")
         line = b""
         while b"\r\n" not in line and len(line) < _LONGEST_LINE:
-            more = await stream.receive_some()
-            if not more:
+            chunk = await stream.receive_some()
+            if not chunk:
                 break
-            line += more
+            line += chunk
     return line.partition(b"\r\n")[0].decode(errors="replace")

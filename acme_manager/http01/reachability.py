@@ -1,4 +1,4 @@
-"""Looks whether port 80 of a name leads to this server, as it has to once a CA asks there for a challenge."""
+"""Checks whether port 80 of a domain reaches this server, as a CA's http-01 validation requires."""
 
 from __future__ import annotations
 
@@ -14,45 +14,49 @@ from acme_manager.net.pool import KeptConnections, body_of
 from acme_manager.net.tls import any_server
 from acme_manager.util.concurrency import together
 
-_NOBODYS = "is-this-acme-manager"  # no CA's: every node answers that it doesn't know it
-_PATIENCE = 4.0  # seconds for all addresses
-_MOST = 4  # addresses
-_REDIRECTS = 5  # that are followed
-_LONGEST = 64 * 1024  # octets of an answer
+_NOBODYS = "is-this-acme-manager"  # no CA issues it, so every node answers with its own not-found error
+_PATIENCE = 4.0  # addresses are probed concurrently
+_MOST = 4
+_REDIRECTS = 5
+_LONGEST = 64 * 1024
 
 Seen = tuple[bool | None, str]
-"""Whether this server answers, and what was seen. None: that can't be told from here."""
+"""Whether this server answered, or None if the probe was inconclusive, and a description of the result."""
 LeadsHere = Callable[[str, Sequence[str]], Awaitable[Seen]]
 
 
 async def leads_here(name: str, addresses: Sequence[str]) -> Seen:
-    """Ask for a challenge at the first addresses of a name, as a CA does. One that leads elsewhere makes it a no."""
-    seen = await together(lambda one: _ask(name, one), addresses[:_MOST])
-    return next(one for answer in (False, True, None) for one in seen if one[0] is answer)
+    """Request a challenge at the first addresses of a domain, as a CA does.
+
+    The check fails if any address reaches another server. Otherwise it succeeds if any address reaches this server.
+    """
+    results = await together(lambda address: _ask(name, address), addresses[:_MOST])
+    return next(result for verdict in (False, True, None) for result in results if result[0] is verdict)
 
 
 async def _ask(name: str, address: str) -> Seen:
-    known = ip_address(address)
-    if known.is_link_local or known.is_multicast or known.is_unspecified:
+    parsed_address = ip_address(address)
+    if parsed_address.is_link_local or parsed_address.is_multicast or parsed_address.is_unspecified:
         return None, f"a CA can't connect to the address {address}"
-    url = httpx.URL(f"http://{f'[{name}]' if ':' in name else name}/{WELL_KNOWN}/{_NOBODYS}")
+    host = f"[{name}]" if ":" in name else name
+    url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{_NOBODYS}")
     connections = KeptConnections(any_server(), most=1, idle=0)
     with trio.move_on_after(_PATIENCE):
         try:
             for _ in range(_REDIRECTS):
                 headers = {"Host": url.netloc.decode("ascii")}
-                more = {"sni_hostname": name}
-                request = httpx.Request("GET", url.copy_with(host=address), headers=headers, extensions=more)
-                answer = await connections.handle_async_request(request)
-                body = await body_of(answer, _LONGEST)
-                if not answer.has_redirect_location:
+                extensions = {"sni_hostname": name}
+                request = httpx.Request("GET", url.copy_with(host=address), headers=headers, extensions=extensions)
+                response = await connections.handle_async_request(request)
+                body = await body_of(response, _LONGEST)
+                if not response.has_redirect_location:
                     if str(ChallengeNotFound(_NOBODYS)).encode() in (body or b""):
                         return True, f"{address} reaches this server"
                     return False, (
-                        f"{address} reaches a different server, which answers with status {answer.status_code}"
+                        f"{address} reaches a different server, which answers with status {response.status_code}"
                     )
-                url = url.join(answer.headers["location"])
-                if url.host != name or url.port is not None:  # a CA follows it, wherever that is
+                url = url.join(response.headers["location"])
+                if url.host != name or url.port is not None:  # a CA would follow the redirect, but this probe does not
                     return None, (
                         f"{address} redirects the challenge request to {url.scheme}://{url.netloc.decode('ascii')}"
                     )

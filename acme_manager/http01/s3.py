@@ -1,4 +1,4 @@
-"""Responses as objects in a bucket of S3 or of a compatible service."""
+"""Stores http-01 responses as objects in a bucket of S3 or a compatible service."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from acme_manager.net.tls import FollowedTrust, client_tls
 from acme_manager.ports.clock import Clock
 from acme_manager.util.files import read_value
 
-_PATIENCE = 10.0  # seconds to connect, and for each read and write
+_PATIENCE = 10.0  # to connect, and for each read and write
 _LONGEST_ERROR = 300
 _PLACE = ("bucket", "endpoint", "region", "prefix")
 _ALGORITHM = "AWS4-HMAC-SHA256"
-_PAUSES = (0.5, 1.0, 2.0)  # seconds before each retry, which AWS asks for after 500 and 503 (SlowDown)
-_DOMAINS = {  # of AWS's partitions, by the beginning of their regions' names
+_PAUSES = (0.5, 1.0, 2.0)  # AWS asks for retries after 500 and 503 (SlowDown)
+_DOMAINS = {  # AWS partitions
     "cn-": "amazonaws.com.cn",
     "eusc-": "amazonaws.eu",
     "us-iso-": "c2s.ic.gov",
@@ -42,7 +42,10 @@ _DOMAINS = {  # of AWS's partitions, by the beginning of their regions' names
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class S3(Store):
-    """One bucket, configured by `settled`. Credentials are read for each request, so changes apply at once."""
+    """A store in one S3 bucket. `config` must come from `apply_s3_defaults`.
+
+    Credentials are read for each request, so changes apply immediately.
+    """
 
     config: S3Config
     environ: Mapping[str, str]
@@ -50,17 +53,17 @@ class S3(Store):
 
     @classmethod
     def at(cls, place: Mapping[str, str], environ: Mapping[str, str], clock: Clock) -> S3:
-        """Return the store that `place` describes. Raises ChallengeFailed."""
+        """Recreate the store from the result of `describe_location`. Raises ChallengeFailed."""
         try:
-            known = {name: place[name] for name in _PLACE}
+            fields = {name: place[name] for name in _PLACE}
         except KeyError as error:
             raise ChallengeFailed(
                 f"can't clean up an http-01 response in S3: the stored cleanup record lacks the field {error}. The "
                 "leftover object is harmless; no action is needed"
             ) from None
-        style = place.get("path_style") == "true"
+        path_style = place.get("path_style") == "true"
         bundle = place.get("ca_bundle", "")
-        config = S3Config(**known, path_style=style, ca_bundle=Path(bundle) if bundle else None)
+        config = S3Config(**fields, path_style=path_style, ca_bundle=Path(bundle) if bundle else None)
         return cls(config=config, environ=environ, clock=clock)
 
     @override
@@ -72,7 +75,10 @@ class S3(Store):
     @override
     async def put(self, token: str, answer: str) -> None:
         headers = {"x-amz-acl": self.config.acl} if self.config.acl else {}
-        headers |= {"content-type": "text/plain", "cache-control": "no-store"}  # nor by caches on the way to the CA
+        headers |= {
+            "content-type": "text/plain",
+            "cache-control": "no-store",
+        }  # no cache on the way to the CA may keep it
         await self._send("PUT", token, headers, answer.encode())
 
     @override
@@ -80,22 +86,24 @@ class S3(Store):
         await self._send("DELETE", token, {}, b"")
 
     async def _send(self, method: str, token: str, headers: Mapping[str, str], body: bytes) -> None:
-        for pause in (*_PAUSES, None):
-            answer = await self._send_once(method, token, headers, body)
-            if answer.is_success or (method == "DELETE" and answer.status_code == httpx.codes.NOT_FOUND):
+        for backoff_seconds in (*_PAUSES, None):
+            response = await self._send_once(method, token, headers, body)
+            if response.is_success or (method == "DELETE" and response.status_code == httpx.codes.NOT_FOUND):
                 return
-            if pause is None or not (answer.is_server_error or answer.status_code == httpx.codes.TOO_MANY_REQUESTS):
-                status = f"{answer.status_code} {_reason(answer.text)}"
+            if backoff_seconds is None or not (
+                response.is_server_error or response.status_code == httpx.codes.TOO_MANY_REQUESTS
+            ):
+                status = f"{response.status_code} {_reason(response.text)}"
                 raise ChallengeFailed(
                     f"{self._where(method)} failed with status {status} (check the S3 endpoint, the credentials and "
                     "the bucket's permissions)"
                 )
-            await trio.sleep(pause)
+            await trio.sleep(backoff_seconds)
 
     async def _send_once(self, method: str, token: str, headers: Mapping[str, str], body: bytes) -> httpx.Response:
         config = self.config
         origin, path = object_url(config, token)
-        everything = signed(
+        signed_headers = signed(
             method,
             urlsplit(origin).netloc,
             path,
@@ -106,9 +114,9 @@ class S3(Store):
             at=self.clock.now(),
         )
         try:
-            wire = Connections(_trust(config.ca_bundle), self.environ, most=1, idle=0)
-            async with httpx.AsyncClient(transport=wire, timeout=_PATIENCE) as client:
-                return await client.request(method, origin + path, headers=everything, content=body)
+            transport = Connections(_trust(config.ca_bundle), self.environ, most=1, idle=0)
+            async with httpx.AsyncClient(transport=transport, timeout=_PATIENCE) as client:
+                return await client.request(method, origin + path, headers=signed_headers, content=body)
         except (httpx.HTTPError, OSError) as error:
             raise ChallengeFailed(f"{self._where(method)} failed: {str(error) or type(error).__name__}") from error
 
@@ -117,12 +125,12 @@ class S3(Store):
 
 
 def settled(config: S3Config, environ: Mapping[str, str]) -> S3Config:
-    """Fill in what the configuration leaves out, from AWS's variables or our defaults."""
+    """Fill in missing settings from the AWS environment variables or from defaults."""
     region = config.region or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or AWS_REGION
-    style = bool(config.endpoint) if config.path_style is None else config.path_style
-    domain = next((domain for start, domain in _DOMAINS.items() if region.startswith(start)), "amazonaws.com")
+    path_style = bool(config.endpoint) if config.path_style is None else config.path_style
+    domain = next((domain for prefix, domain in _DOMAINS.items() if region.startswith(prefix)), "amazonaws.com")
     endpoint = config.endpoint or f"https://s3.{region}.{domain}"
-    return attrs.evolve(config, region=region, path_style=style, endpoint=endpoint)
+    return attrs.evolve(config, region=region, path_style=path_style, endpoint=endpoint)
 
 
 def object_url(config: S3Config, token: str) -> tuple[str, str]:
@@ -139,12 +147,12 @@ def read_credentials(environ: Mapping[str, str]) -> S3Credentials:
     access_key = _in_header(environ, "AWS_ACCESS_KEY_ID")
     secret_key = _variable(environ, "AWS_SECRET_ACCESS_KEY")
     if not access_key or not secret_key:
-        told = (
+        message = (
             "the S3 bucket's credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (or their "
             "_FILE forms)"
         )
         raise ChallengeFailed(
-            f"{told} in the .env file next to config.yml on all nodes; the .env file is reloaded within 30 s"
+            f"{message} in the .env file next to config.yml on all nodes; the .env file is reloaded within 30 s"
         )
     return S3Credentials(access_key, secret_key, _in_header(environ, "AWS_SESSION_TOKEN"))
 
@@ -173,9 +181,9 @@ def _trust(bundle: Path | None) -> ssl.SSLContext:
 
 
 def _reason(document: str) -> str:
-    """Return S3's error code and message. All they contain of our request is the access key's ID."""
-    found = re.findall(r"<(?:Code|Message)>([^<]*)</", document)
-    return ": ".join(found)[:_LONGEST_ERROR]
+    """Return S3's error code and message. They reveal nothing of the request except the access key ID."""
+    parts = re.findall(r"<(?:Code|Message)>([^<]*)</", document)
+    return ": ".join(parts)[:_LONGEST_ERROR]
 
 
 @attrs.frozen
@@ -198,31 +206,31 @@ def signed(
     credentials: S3Credentials,
     at: datetime,
 ) -> dict[str, str]:
-    """Return the headers to send: those given, and the ones that authenticate the request.
+    """Return the given headers together with those of AWS Signature Version 4.
 
-    `path` must be escaped already, see `escaped`; there is no query. `host` has the port unless it is the default.
+    `path` must be escaped with `escape_s3_path`, and has no query. `host` includes the port unless it is the default.
     """
-    stamp = at.astimezone(UTC).strftime("%Y%m%dT%H%M%SZ")
+    timestamp = at.astimezone(UTC).strftime("%Y%m%dT%H%M%SZ")
     digest = hashlib.sha256(body).hexdigest()
-    token = {"x-amz-security-token": credentials.session_token} if credentials.session_token else {}
-    every = {
+    token_header = {"x-amz-security-token": credentials.session_token} if credentials.session_token else {}
+    all_headers = {
         **{name.lower(): value for name, value in headers.items()},
-        **token,
+        **token_header,
         "host": host,
         "x-amz-content-sha256": digest,
-        "x-amz-date": stamp,
+        "x-amz-date": timestamp,
     }
-    names = ";".join(sorted(every))
-    lines = [f"{name}:{' '.join(every[name].split())}" for name in sorted(every)]
-    request = "\n".join([method, path, "", *lines, "", names, digest])
-    scope = f"{stamp[:8]}/{region}/s3/aws4_request"
-    text = "\n".join([_ALGORITHM, stamp, scope, hashlib.sha256(request.encode()).hexdigest()])
-    key = b"AWS4" + credentials.secret_key.encode()
+    header_names = ";".join(sorted(all_headers))
+    header_lines = [f"{name}:{' '.join(all_headers[name].split())}" for name in sorted(all_headers)]
+    canonical_request = "\n".join([method, path, "", *header_lines, "", header_names, digest])
+    scope = f"{timestamp[:8]}/{region}/s3/aws4_request"
+    string_to_sign = "\n".join([_ALGORITHM, timestamp, scope, hashlib.sha256(canonical_request.encode()).hexdigest()])
+    signing_key = b"AWS4" + credentials.secret_key.encode()
     for part in scope.split("/"):
-        key = hmac.digest(key, part.encode(), "sha256")
-    signature = hmac.digest(key, text.encode(), "sha256").hex()
-    who = f"Credential={credentials.access_key}/{scope},SignedHeaders={names},Signature={signature}"
-    return {**every, "authorization": f"{_ALGORITHM} {who}"}
+        signing_key = hmac.digest(signing_key, part.encode(), "sha256")
+    signature = hmac.digest(signing_key, string_to_sign.encode(), "sha256").hex()
+    authorization = f"Credential={credentials.access_key}/{scope},SignedHeaders={header_names},Signature={signature}"
+    return {**all_headers, "authorization": f"{_ALGORITHM} {authorization}"}
 
 
 def escaped(path: str) -> str:

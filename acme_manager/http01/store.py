@@ -20,26 +20,26 @@ _log = structlog.get_logger(__name__)
 
 HTTP01 = "http-01"
 WELL_KNOWN = ".well-known/acme-challenge"
-_CLEAN_UP = 10.0  # seconds
+_CLEAN_UP = 10.0
 _AT_ONCE = 16
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")  # base64url (RFC 8555 section 8.1): no slashes or dots
 
 
 class Store(Protocol):
-    """A place for responses."""
+    """A store from which a web server serves http-01 responses."""
 
     def place(self) -> Mapping[str, str]:
-        """Return what is needed to find this store again, even if the configuration has changed. Has no secrets."""
+        """Return the settings that find this store again even after a configuration change. They have no secrets."""
 
     async def put(self, token: str, answer: str) -> None:
-        """Make `/.well-known/acme-challenge/<token>` return `answer`. Raises ChallengeFailed."""
+        """Make `/.well-known/acme-challenge/<token>` return the key authorization. Raises ChallengeFailed."""
 
     async def remove(self, token: str) -> None:
         """Remove the response; it is not an error if there is none. Raises ChallengeFailed."""
 
 
 def missing(failures: Sequence[str], places: int) -> None:
-    """Log where a response can't be changed, as that server may be off. Raises ChallengeFailed if it is everywhere."""
+    """Raise ChallengeFailed if all servers failed. Otherwise only log each failure, as a server may be down."""
     if len(failures) == places:
         raise ChallengeFailed("; ".join(failures))
     for failure in failures:
@@ -51,16 +51,16 @@ def missing(failures: Sequence[str], places: int) -> None:
 
 
 Opener = Callable[[Mapping[str, str]], Store]
-"""Recreates a store from its `place`. Raises ChallengeFailed if that can't be used."""
+"""Recreates a store from the result of its `describe_location`. Raises ChallengeFailed if that is unusable."""
 
 
 @attrs.frozen(eq=False, repr=False)
 class StoreSolver(Solver):
-    """Puts responses into one store. Those left by our other processes are removed from the store that they used."""
+    """Solves http-01 challenges with one store. Leftovers of other processes are removed from the store they used."""
 
     name: str  # as in `http_challenge`
     store: Store
-    openers: Mapping[str, Opener]  # of all kinds of stores, by that name
+    openers: Mapping[str, Opener]  # for every kind of store, by name
 
     @property
     def type(self) -> str:
@@ -69,24 +69,30 @@ class StoreSolver(Solver):
 
     @override
     async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
-        """Raises ChallengeFailed for a token that the RFC does not allow: it becomes part of paths."""
-        for one in challenges:
-            _check(one.token)
-        place = self.store.place()
+        """Return a record for each challenge. Raises ChallengeFailed for an invalid token, as it is used in paths."""
+        for challenge in challenges:
+            _check(challenge.token)
+        location = self.store.place()
         return [
-            {**place, "type": HTTP01, "store": self.name, "token": one.token, "answer": one.key_authorization}
-            for one in challenges
+            {
+                **location,
+                "type": HTTP01,
+                "store": self.name,
+                "token": challenge.token,
+                "answer": challenge.key_authorization,
+            }
+            for challenge in challenges
         ]
 
     @asynccontextmanager
     async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
         """Store all responses while the block runs; removing them has a time limit. Raises ChallengeFailed on entry."""
 
-        async def put(trace: Trace) -> None:
-            await self.store.put(trace["token"], trace["answer"])
+        async def store_response(record: Trace) -> None:
+            await self.store.put(record["token"], record["answer"])
 
         try:
-            await together(put, traces, at_once=_AT_ONCE)
+            await together(store_response, traces, at_once=_AT_ONCE)
             yield ()
         finally:
             with trio.move_on_after(_CLEAN_UP, shield=True) as scope:
@@ -104,7 +110,7 @@ class StoreSolver(Solver):
                 )
 
     async def remove(self, traces: Sequence[Trace]) -> None:
-        """Remove what an earlier process left. Tries all before it raises ChallengeFailed."""
+        """Remove the responses that an earlier process left. Tries all of them before it raises ChallengeFailed."""
         failures = await self._failures(traces)
         if failures:
             raise ChallengeFailed("; ".join(dict.fromkeys(map(str, failures))))
@@ -112,13 +118,13 @@ class StoreSolver(Solver):
     async def _failures(self, traces: Sequence[Trace]) -> list[ChallengeFailed]:
         failures: list[ChallengeFailed] = []
 
-        async def one(trace: Trace) -> None:
+        async def try_remove_response(record: Trace) -> None:
             try:
-                await self._store_of(trace).remove(_check(trace["token"]))
+                await self._store_of(record).remove(_check(record["token"]))
             except ChallengeFailed as error:
                 failures.append(error)
 
-        await together(one, traces, at_once=_AT_ONCE)
+        await together(try_remove_response, traces, at_once=_AT_ONCE)
         return failures
 
     def _store_of(self, trace: Trace) -> Store:

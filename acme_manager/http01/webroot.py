@@ -1,4 +1,4 @@
-"""Responses as files below the document root of a web server, on this host or on storage that it shares with us."""
+"""Stores http-01 responses as files below a web server's document root, on this host or on shared storage."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NEEDED = (
     f"ACME Manager's user needs write access to {WELL_KNOWN} in the webroot, and these directories must not be "
     "symbolic links"
 )
-# regardless of our umask: the web server runs as another user
+# These modes override the umask, because the web server runs as another user.
 _FILE_MODE = 0o644
 _FOLDER_MODE = 0o755
 
@@ -34,7 +34,7 @@ class Webroot(Store):
 
     @classmethod
     def at(cls, place: Mapping[str, str]) -> Webroot:
-        """Return the store that `place` describes. Raises ChallengeFailed."""
+        """Recreate the store from the result of `describe_location`. Raises ChallengeFailed."""
         roots = tuple(map(Path, place.get("roots", "").split("\n")))
         if not all(root.is_absolute() for root in roots):
             raise ChallengeFailed(
@@ -49,63 +49,67 @@ class Webroot(Store):
 
     @override
     async def put(self, token: str, answer: str) -> None:
-        """All roots must accept it, as the CA may ask the server of any of them, but for those whose host is off."""
+        """Write the response below every root, as the CA may ask any server. A root that times out is tolerated."""
         await self._each(lambda root: _write(root, token, answer.encode()))
 
     @override
     async def remove(self, token: str) -> None:
-        """The folders stay, as an administrator may have created them."""
+        """Remove the response files. The directories stay, as an administrator may have created them."""
         await self._each(lambda root: _remove(root, token))
 
     async def _each(self, do: Callable[[Path], None]) -> None:
         failures = list[str]()
-        off = list[str]()
+        timeouts = list[str]()
         for root in self.roots:
             try:
                 await in_folder(root, do, root)
             except OSError as error:
-                why = why_not_written(error, root / WELL_KNOWN, optional=True)
-                (off if isinstance(error, TimeoutError) else failures).append(f"{root}: {why}")
+                reason = why_not_written(error, root / WELL_KNOWN, optional=True)
+                if isinstance(error, TimeoutError):
+                    timeouts.append(f"{root}: {reason}")
+                else:
+                    failures.append(f"{root}: {reason}")
         if failures:
             raise ChallengeFailed(f"webroot {'; '.join(failures)}: {_NEEDED}")
-        missing(off, len(self.roots))
+        missing(timeouts, len(self.roots))
 
 
 def _write(root: Path, token: str, answer: bytes) -> None:
-    with _challenges(root, make=True) as folder:
-        new = f".{token}.{os.urandom(4).hex()}"
-        file = os.open(new, _NEW_FILE, _FILE_MODE, dir_fd=folder)
+    with _challenges(root, make=True) as directory_fd:
+        temporary_name = f".{token}.{os.urandom(4).hex()}"
+        file_fd = os.open(temporary_name, _NEW_FILE, _FILE_MODE, dir_fd=directory_fd)
         try:
-            with os.fdopen(file, "wb") as stream:
-                os.fchmod(file, _FILE_MODE)
+            with os.fdopen(file_fd, "wb") as stream:
+                os.fchmod(file_fd, _FILE_MODE)
                 stream.write(answer)
-            os.rename(new, token, src_dir_fd=folder, dst_dir_fd=folder)
+            os.rename(temporary_name, token, src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
         except BaseException:
-            os.unlink(new, dir_fd=folder)
+            os.unlink(temporary_name, dir_fd=directory_fd)
             raise
 
 
 def _remove(root: Path, token: str) -> None:
-    with suppress(FileNotFoundError), _challenges(root, make=False) as folder:
-        os.unlink(token, dir_fd=folder)
+    with suppress(FileNotFoundError), _challenges(root, make=False) as directory_fd:
+        os.unlink(token, dir_fd=directory_fd)
 
 
 @contextmanager
 def _challenges(root: Path, *, make: bool) -> Iterator[int]:
-    """Open the folder for responses, and yield its file descriptor.
+    """Open the directory for responses, and yield its file descriptor.
 
-    Below the root no symbolic link is followed: anyone who can write there could point it at any of our folders.
+    Symbolic links below the root are not followed: anyone who can write there could point one at this server's own
+    directories.
     """
-    folder = os.open(root, _FOLDER)
+    directory_fd = os.open(root, _FOLDER)
     try:
         for part in WELL_KNOWN.split("/"):
             if make:
                 with suppress(FileExistsError):
-                    os.mkdir(part, _FOLDER_MODE, dir_fd=folder)
-                    os.chmod(part, _FOLDER_MODE, dir_fd=folder)
-            inner = os.open(part, _FOLDER | os.O_NOFOLLOW, dir_fd=folder)
-            os.close(folder)
-            folder = inner
-        yield folder
+                    os.mkdir(part, _FOLDER_MODE, dir_fd=directory_fd)
+                    os.chmod(part, _FOLDER_MODE, dir_fd=directory_fd)
+            child_fd = os.open(part, _FOLDER | os.O_NOFOLLOW, dir_fd=directory_fd)
+            os.close(directory_fd)
+            directory_fd = child_fd
+        yield directory_fd
     finally:
-        os.close(folder)
+        os.close(directory_fd)

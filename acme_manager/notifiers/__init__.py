@@ -1,5 +1,6 @@
-"""What carries messages to people: Apprise, for more than a hundred services, and signed webhooks.
+"""Delivers notifications through Apprise, which supports more than 100 services, and through signed webhooks.
 
-Either somebody has accepted a message, and a report says who lacks it, or MessageFailed says why, without secrets. That
-takes 90 seconds at most. `send` is the door. Apprise runs in a process of its own, `apprise_program.py`.
+Either at least one recipient accepts a notification, and a report lists the recipients that failed, or
+NotificationFailed gives the reason, without secrets. Delivery takes at most 90 seconds. `send` is the public module.
+Apprise runs in a subprocess, `apprise_program.py`.
 """

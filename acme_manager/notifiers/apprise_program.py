@@ -1,14 +1,14 @@
-"""Sends one message through Apprise, in a process of its own.
+"""Sends one notification through Apprise, in a subprocess.
 
 Apprise takes more than a second to load, and as much memory as the rest of the server. It waits for services in threads
-that nobody can end, and some of its plugins load libraries of the system. None of that should be in a server that
-leads a cluster.
+that can't be cancelled, and some of its plugins load system libraries. None of that belongs in a server that leads a
+cluster.
 
-Standard input is a JSON object with what `send_by_apprise` asks for; standard output is one with the report of
-`Targets`.
+Standard input is the JSON request from `send_via_apprise`. Standard output is the JSON report of
+`AppriseDeliveryTracker`.
 
-Messages have names that others have chosen, and services that read plain text as markup. So nothing in a message is a
-link, a mention or a format there.
+Notifications contain untrusted names, and some services interpret plain text as markup. The text is therefore escaped,
+so that nothing in it becomes a link, a mention or formatting.
 """
 
 from __future__ import annotations
@@ -37,69 +37,69 @@ from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls import alike, client_tls
 from acme_manager.shipped_plugin import hurried
 
-_MARKDOWN = frozenset({"Discord", "Fluxer", "Guilded", "Mattermost"})  # Apprise sends them plain text as it is
-_ACTIVE = re.compile(r"(?<!\w)@(?=[\w*&!{])|<(?=[^\s\d])|](?=\()")  # where a mention, a tag or a link's address begins
+_MARKDOWN = frozenset({"Discord", "Fluxer", "Guilded", "Mattermost"})  # Apprise does not escape for them
+_ACTIVE = re.compile(r"(?<!\w)@(?=[\w*&!{])|<(?=[^\s\d])|](?=\()")
 _SIGNS = re.compile(r"(?P<url>https?://[^\s|<>]+)|[\\`*_~|\[\]]|^[#>+-]", re.MULTILINE)
 _ADDRESS = re.compile(r"(?P<page>https?://[^\s|<>()?]*[^\s|<>()?.,;:!])(\?[^\s|<>()]*[^\s|<>().,;:!?])?")
-# a card's characters; Apprise would send a new one after each 1,000
 _TEAMS = "workflows"
-_CARD = 10_000
-# services that take no more characters are paid by the part, so they get about three
+_CARD = 10_000  # else Apprise sends a new card after every 1,000 characters
+# Services with a limit this short charge per message part, so they get about three parts.
 _SHORT = 500
 _PARTS = 3
-SECONDS = 30.0  # for each answer of a service; no other target gets its turn after that time
+SECONDS = 30.0  # for each response; no further target is started after this time
 _STATUS = re.compile(r"\berror=(\d{3})\b")
 _LEFT_OUT = re.compile(r"(?:Dropp|Ignor)(?:ed|ing) .*?\(([^()]+)\)")
-_ANSWER = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  # no page for browsers
-_REFUSED = frozenset({400, 413, 414, 415, 422})  # statuses that are about the message, not about the address
+_ANSWER = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  # except HTML pages
+_REFUSED = frozenset({400, 413, 414, 415, 422})  # caused by the message, not by the URL
 _REDIRECTS = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
 _ALL = object()
 _SLOW = "Skipped, because the service was too slow for the earlier recipients."
 
 
 class Targets(logging.Handler):
-    """The targets of one Apprise address, and what becomes of the message at each: who has it, who lacks it and why.
+    """Tracks which targets of one Apprise URL have received the notification, and why the others have not.
 
-    Apprise asks a service's `is_delivered` before it turns to a target, and calls `mark_delivered` once that has
-    accepted the message: its own repetitions rely on this. What it logs in between is about that target.
+    Apprise calls a service's `is_delivered` before it sends to a target, and `mark_delivered` once the target has
+    accepted the notification; its own retries rely on this. Anything that Apprise logs in between concerns that target.
     """
 
     def __init__(self, only: str, but: list[str]) -> None:
         super().__init__(logging.DEBUG)
-        self.reached = self.in_clear = False  # in the clear: a password has crossed the network without TLS
-        self.failed: dict[str, dict[str, Any]] = {}  # by target; empty: the address as a whole
+        self.reached = False
+        self.in_clear = False  # a password has crossed the network without TLS
+        self.failed: dict[str, dict[str, Any]] = {}  # by target ID; the empty ID stands for the whole URL
         self._only = only
         self._but = but
         self._ends = time.monotonic() + SECONDS
-        self._key: Any = _ALL  # what Apprise calls the target whose turn it is
-        self._turn = ""  # its ID here
-        self._turns = False  # whether anybody had one: some services know only the address as a whole
+        self._key: Any = _ALL  # Apprise's key for the current target
+        self._turn = ""
+        self._turns = False  # stays False for services without separate targets
         self._host = ""
 
     def follow(self, service: Any) -> None:
-        """Have a service ask us."""
+        """Replace a service's delivery callbacks with those of this tracker."""
         self._host = getattr(service, "smtp_host", "") or service.host
         service.is_delivered = self.is_delivered
         service.mark_delivered = self.mark_delivered
 
     def is_delivered(self, key: Any, per_message: bool = False) -> bool:
-        """Return whether a target is to be left out."""
-        part = isinstance(key, tuple) and self._key in key
-        if per_message or part or type(key) is object:  # the last one stands for all
+        """Return whether Apprise should skip a target. If not, that target becomes the current one."""
+        is_part_of_current_target = isinstance(key, tuple) and self._key in key
+        if per_message or is_part_of_current_target or type(key) is object:  # a bare object stands for all targets
             return False
-        id = hashlib.sha256(str(key).encode()).hexdigest()[:16]
-        if self.failed.get(id, {}).get("why") or id in self._but or self._only not in {"", id}:
+        target_id = hashlib.sha256(str(key).encode()).hexdigest()[:16]
+        if self.failed.get(target_id, {}).get("why") or target_id in self._but or self._only not in {"", target_id}:
             return True
         self._key = key
-        self._turn = id
+        self._turn = target_id
         self._turns = True
-        late = time.monotonic() > self._ends
-        names = [one for one in (key if isinstance(key, tuple) else (key,)) if isinstance(one, str)]
-        self.failed[id] = _lack(names[-1] if names else str(key), _SLOW if late else "")
-        return late
+        is_late = time.monotonic() > self._ends
+        names = [element for element in (key if isinstance(key, tuple) else (key,)) if isinstance(element, str)]
+        self.failed[target_id] = _lack(names[-1] if names else str(key), _SLOW if is_late else "")
+        return is_late
 
     def mark_delivered(self, key: Any, per_message: bool = False) -> None:
-        """Note that a target has accepted the message."""
+        """Record that a target has accepted the notification."""
         if not per_message and self._turn and key == self._key:
             self.reached = True
             self.failed.pop(self._turn, None)
@@ -107,51 +107,62 @@ class Targets(logging.Handler):
             self._turn = ""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Keep why a message is not accepted: Apprise logs that while it handles the error."""
+        """Record the reason for a failed delivery, which Apprise logs while it handles the error."""
         error = sys.exc_info()[1]
         text = record.getMessage()
         if isinstance(error, OSError):
             self._explain(error)
-        elif found := _LEFT_OUT.search(text):
-            self.fail("This is not a valid address.", name=found[1], refused=True)
-        elif (said := _ANSWER.match(text)) and (failed := self.failed.get(self._turn)):
-            failed["why"] += f" {said[1]}"
+            return
+        dropped_target = _LEFT_OUT.search(text)
+        response_body = _ANSWER.match(text)
+        current_failure = self.failed.get(self._turn)
+        if dropped_target:
+            self.fail("This is not a valid address.", name=dropped_target[1], refused=True)
+        elif response_body and current_failure:
+            current_failure["why"] += f" {response_body[1]}"
         elif record.levelno >= logging.WARNING and not text.startswith(("Unparseable", "Unsupported")):  # see `main`
-            status = int(said[1]) if (said := _STATUS.search(text)) else 0
+            status_match = _STATUS.search(text)
+            status = int(status_match[1]) if status_match else 0
             self.fail(f"{text} {_REDIRECTS}" if 300 <= status < 400 else text, refused=status in _REFUSED)
 
     def _explain(self, error: OSError) -> None:
         if isinstance(error, smtplib.SMTPRecipientsRefused):
             error = smtplib.SMTPResponseException(*next(iter(error.recipients.values())))
         if isinstance(error, smtplib.SMTPResponseException):
-            said = (
+            smtp_message = (
                 error.smtp_error.decode(errors="replace") if isinstance(error.smtp_error, bytes) else error.smtp_error
             )
-            self.fail(f"{error.smtp_code} {said}", refused=bool(self._turn) and error.smtp_code >= 500)
+            self.fail(f"{error.smtp_code} {smtp_message}", refused=bool(self._turn) and error.smtp_code >= 500)
             return
-        inner = [*causes(error)]
-        first = inner[-1]
-        sent = isinstance(error, requests.RequestException) or bool(self._turn)
-        lost = isinstance(first, TimeoutError | ConnectionResetError | smtplib.SMTPServerDisconnected)
-        system = next((one for one in reversed(inner) if isinstance(one, OSError)), error)
-        why = f"no answer within {SECONDS:g} s" if isinstance(first, TimeoutError) else reason_by_system(system)
-        self.fail(f"{self._host}: {why}", unsure=sent and lost and not isinstance(error, requests.ConnectTimeout))
+        error_chain = [*causes(error)]
+        root_cause = error_chain[-1]
+        was_sent = isinstance(error, requests.RequestException) or bool(self._turn)
+        connection_lost = isinstance(root_cause, TimeoutError | ConnectionResetError | smtplib.SMTPServerDisconnected)
+        os_error = next((cause for cause in reversed(error_chain) if isinstance(cause, OSError)), error)
+        reason = (
+            f"no answer within {SECONDS:g} s" if isinstance(root_cause, TimeoutError) else reason_by_system(os_error)
+        )
+        self.fail(
+            f"{self._host}: {reason}",
+            unsure=was_sent and connection_lost and not isinstance(error, requests.ConnectTimeout),
+        )
 
     def fail(self, why: str, *, name: str = "", refused: bool = False, unsure: bool = False) -> None:
-        """Note why a target lacks the message; `refused`: it never takes it, `unsure`: it may have it all the same."""
-        one = self.failed.setdefault(name or self._turn, _lack(name))
-        one["why"] = one["why"] or why
-        one["refused"], one["unsure"] = one["refused"] or refused, one["unsure"] or unsure
+        """Record why a target did not get the notification. The first reason for a target is kept."""
+        failure = self.failed.setdefault(name or self._turn, _lack(name))
+        failure["why"] = failure["why"] or why
+        failure["refused"] = failure["refused"] or refused
+        failure["unsure"] = failure["unsure"] or unsure
 
     def report(self, *, accepted: bool) -> dict[str, Any]:
-        """Return the report; `accepted` is what the service makes of it all."""
-        whole = self.failed.pop("", _lack("", "The service did not accept the notification."))
+        """Return the delivery report. `accepted` is the service's overall result."""
+        url_failure = self.failed.pop("", _lack("", "The service did not accept the notification."))
         if accepted and not self._turns:
             self.reached = True
-        elif not accepted and not self.failed:  # it can't be said who lacks it
-            whole["unsure"] = whole["unsure"] or self.reached
+        elif not accepted and not self.failed:  # the failure can't be attributed to a target
+            url_failure["unsure"] = url_failure["unsure"] or self.reached
             self.reached = False
-            self.failed[""] = whole
+            self.failed[""] = url_failure
         return {"reached": self.reached, "failed": self.failed, "in_clear": self.in_clear}
 
 
@@ -159,7 +170,7 @@ def _lack(name: str, why: str = "") -> dict[str, Any]:
     return {"name": name, "why": why, "refused": False, "unsure": False}
 
 
-# Mails are sent with smtplib, and with what that lacks.
+# Email is sent with smtplib. These classes add the features that it lacks.
 
 
 class _Text(str):
@@ -168,7 +179,7 @@ class _Text(str):
     __slots__ = ()
 
     def encode(self, encoding: str = "", errors: str = "") -> bytes:  # noqa: ARG002 those of str
-        """Return the text in UTF-8, whatever is asked for."""
+        """Return the text in UTF-8, regardless of the requested encoding."""
         return super().encode("utf-8")
 
 
@@ -184,12 +195,12 @@ class _Client(smtplib.SMTP):
         """Log in, with TLS if the server has it."""
         self.ehlo_or_helo_if_needed()
         if not isinstance(self.sock, ssl.SSLSocket) and self.has_extn("starttls"):
-            context = ssl.create_default_context()  # the address asks for no TLS, so any is better than none
+            context = ssl.create_default_context()  # the URL doesn't require TLS, so unverified TLS is a gain
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
             try:
                 self.starttls(context=context)
-            except OSError:  # it is too old for us, or broken: then as the address says
+            except OSError:  # the server's TLS is too old or broken: use plain text, as the URL says
                 self.close()
                 self.connect(*self._place)
                 self.ehlo()
@@ -199,19 +210,19 @@ class _Client(smtplib.SMTP):
     def auth(self, mechanism: str, authobject: Any, *, initial_response_ok: bool = True) -> tuple[int, bytes]:
         """Answer the server's challenges."""
 
-        def answer(challenge: bytes | None = None) -> Any:
-            said = authobject(challenge)
-            return None if said is None else _Text(said)
+        def respond_to_auth_challenge(challenge: bytes | None = None) -> Any:
+            response = authobject(challenge)
+            return None if response is None else _Text(response)
 
-        return super().auth(mechanism, answer, initial_response_ok=initial_response_ok)
+        return super().auth(mechanism, respond_to_auth_challenge, initial_response_ok=initial_response_ok)
 
     def sendmail(self, from_addr: str, to_addrs: Any, *text: Any) -> dict[str, tuple[int, bytes]]:
-        """Send a mail. Apprise takes it for lost if anybody in copy is refused."""
+        """Send an email. Rejected CC and BCC recipients are recorded here, or Apprise would count the email as lost."""
         refused = super().sendmail(from_addr, to_addrs, *text)
         for address in refused.keys() - {to_addrs[0]}:
-            code, why = refused[address]
-            self.targets.fail(f"{code} {why.decode(errors='replace')}", name=address, refused=True)
-        return {address: why for address, why in refused.items() if address == to_addrs[0]}
+            code, reason = refused[address]
+            self.targets.fail(f"{code} {reason.decode(errors='replace')}", name=address, refused=True)
+        return {address: reason for address, reason in refused.items() if address == to_addrs[0]}
 
 
 class _TlsClient(_Client, smtplib.SMTP_SSL):
@@ -219,87 +230,86 @@ class _TlsClient(_Client, smtplib.SMTP_SSL):
 
 
 def prepare_mail(service: Any, targets: Targets, to: str, greeting: str, *, again: bool) -> None:
-    """Prepare a mail service for whom its address names in `to`, and smtplib.
+    """Add the URL's recipients to an email service, and make Apprise use this module's SMTP clients.
 
-    If it sends `again`, those in copy have the mail.
+    A retry omits the CC and BCC recipients, who already have the email.
     """
-    known = {address for _, address in service.targets}
+    accepted_addresses = {address for _, address in service.targets}
     for address in re.findall(r"""[^\s,;<>"]+@[^\s,;<>"]+""", to):
-        if address not in known:  # Apprise wants a domain with a dot; the server knows better
+        if address not in accepted_addresses:  # Apprise requires a dot in the domain, but the server decides
             service.targets.append((False, address))
             targets.failed.pop(address, None)
-    service.headers.setdefault("Auto-Submitted", "auto-generated")  # RFC 3834: nobody's mailbox replies
+    service.headers.setdefault("Auto-Submitted", "auto-generated")  # RFC 3834: suppresses automatic replies
     if again:
         service.cc, service.bcc = set(), set()
-    full = socket.getfqdn()
-    _Client.name = full if "." in full else greeting or service.from_addr[1].rpartition("@")[2]
+    fqdn = socket.getfqdn()
+    if "." in fqdn:
+        _Client.name = fqdn
+    else:
+        _Client.name = greeting or service.from_addr[1].rpartition("@")[2]
     _Client.targets = targets
-    user: Any = import_module("apprise.plugins.email.smtp")
-    user.smtplib = SimpleNamespace(SMTP=_Client, SMTP_SSL=_TlsClient)
-    user.ssl = SimpleNamespace(create_default_context=client_tls, CERT_NONE=ssl.CERT_NONE)
+    smtp_module: Any = import_module("apprise.plugins.email.smtp")
+    smtp_module.smtplib = SimpleNamespace(SMTP=_Client, SMTP_SSL=_TlsClient)
+    smtp_module.ssl = SimpleNamespace(create_default_context=client_tls, CERT_NONE=ssl.CERT_NONE)
 
 
 def inert(text: str) -> str:
-    """Return a text that looks the same, and has no link, mention or tag for any service: invisible spaces end them."""
+    """Insert zero-width spaces so that the text looks the same, but contains no link, mention or tag."""
     return _ACTIVE.sub("\\g<0>\u200b", text)
 
 
 def escaped(text: str) -> str:
-    """Return a text as Markdown that shows it as it is. Addresses stay: services make links of them."""
-    return _SIGNS.sub(lambda found: found[0] if found["url"] else f"\\{found[0]}", text)
+    """Escape text for Markdown. URLs stay unchanged, so that services can turn them into links."""
+    return _SIGNS.sub(lambda match: match[0] if match["url"] else f"\\{match[0]}", text)
 
 
 def worded(service: Any, title: str, text: str) -> tuple[str, str, str]:
-    """Return title and text as a service has to get them, and their format."""
+    """Return the title, text and body format that a service needs."""
     title = inert(title)
     text = inert(text)
-    form = service.resolve_format("text").value
+    body_format = service.resolve_format("text").value
     if _TEAMS in _names(service.secure_protocol):
-        # Its cards keep no lines but paragraphs, and no links but Markdown's. A title would be cut to one line.
-        text = _ADDRESS.sub(lambda found: f"[{found['page']}]({found[0]})", escaped(text))
-        return "", f"**{escaped(title)}**\n\n" + re.sub(r"\n+", "\n\n", text), form
-    if form == "markdown":  # Apprise would escape addresses, too, which then lead nowhere
-        text = _ADDRESS.sub(lambda found: found[0].replace("_", "%5F"), text)  # it does so in long messages
-        return title if service.title_maxlen > 0 else escaped(title), escaped(text), form
-    if form == "text" and str(service.service_name) in _MARKDOWN:
-        return escaped(title), escaped(text), form
+        # Teams cards support only paragraphs and Markdown links, and would cut a title to one line.
+        text = _ADDRESS.sub(lambda match: f"[{match['page']}]({match[0]})", escaped(text))
+        return "", f"**{escaped(title)}**\n\n" + re.sub(r"\n+", "\n\n", text), body_format
+    if body_format == "markdown":  # Apprise would escape URLs too, which breaks them
+        text = _ADDRESS.sub(lambda match: match[0].replace("_", "%5F"), text)  # Apprise escapes _ in long messages
+        return title if service.title_maxlen > 0 else escaped(title), escaped(text), body_format
+    if body_format == "text" and str(service.service_name) in _MARKDOWN:
+        return escaped(title), escaped(text), body_format
     return title, text, "text"  # Apprise escapes what it turns into HTML
 
 
 def prepare(service: Any, asked: dict[str, Any], targets: Targets) -> None:
-    """Have a service take any length, wait for slow answers, and know which incident a message is about.
-
-    What the address says itself stays.
-    """
+    """Configure a service's overflow mode, timeouts and incident ID. Options in the URL take precedence."""
     options = asked["url"].partition("?")[2]
     if "overflow=" not in options:
         service.overflow_mode = "truncate" if asked["incident_key"] else "split"
-    for limit, option in (("socket_read_timeout", "rto="), ("socket_connect_timeout", "cto=")):
+    for attribute, option in (("socket_read_timeout", "rto="), ("socket_connect_timeout", "cto=")):
         if option not in options:
-            setattr(service, limit, SECONDS)
+            setattr(service, attribute, SECONDS)
     if service.service_name == "E-Mail":
-        to = ",".join(value for name, value in parse_qsl(options) if name == "to")
-        prepare_mail(service, targets, to, asked["greeting"], again=bool(asked["only"]))
+        recipients = ",".join(value for name, value in parse_qsl(options) if name == "to")
+        prepare_mail(service, targets, recipients, asked["greeting"], again=bool(asked["only"]))
     elif service.password and service.schema in _names(service.protocol) - _names(service.secure_protocol):
         targets.in_clear = not is_loopback(service.host)
-    # Splunk's
-    key = asked["incident_key"]
-    usual = f"ACME Manager/{getattr(service, 'routing_key', '')}"
-    if not key or getattr(service, key) not in {None, "", usual}:
+    incident_attribute = asked["incident_key"]
+    splunk_default_id = f"ACME Manager/{getattr(service, 'routing_key', '')}"
+    if not incident_attribute or getattr(service, incident_attribute) not in {None, "", splunk_default_id}:
         return
-    setattr(service, key, asked["incident"])
+    setattr(service, incident_attribute, asked["incident"])
     if "action=" not in options:
         service.action = "map"
-    if key == "alias":  # Opsgenie: Apprise closes only what it has opened in the same process
-        known_by = (service.entity or service.alias).encode()
-        service.store.set(hashlib.sha1(known_by, usedforsecurity=False).hexdigest()[:10], [service.alias])
+    if incident_attribute == "alias":  # Opsgenie: Apprise closes only what it has opened in the same process
+        store_key = (service.entity or service.alias).encode()
+        service.store.set(hashlib.sha1(store_key, usedforsecurity=False).hexdigest()[:10], [service.alias])
         fetch = service._fetch  # noqa: SLF001 there is no public way
         by_alias = ({"identifierType": "alias"},)
-        service._fetch = lambda *asked: fetch(*asked[:3], *by_alias[: len(asked) - 3])  # noqa: SLF001
+        service._fetch = lambda *arguments: fetch(*arguments[:3], *by_alias[: len(arguments) - 3])  # noqa: SLF001
 
 
 def present(service: Any, title: str) -> None:
-    """Have Teams show a long message as one, and Slack its title on phones."""
+    """Make Teams show a long notification as one card, and Slack show its title on phones."""
     if _TEAMS in _names(service.secure_protocol):
         service.body_maxlen = _CARD
     elif service.service_name == "Slack":
@@ -307,63 +317,68 @@ def present(service: Any, title: str) -> None:
 
 
 def previewed(send: Callable[..., Any], title: str) -> Callable[..., Any]:
-    """Return Slack's way to send, with the title for phones: they would only say that there is no preview."""
+    """Wrap Slack's send function to add the title as fallback text. Phones would otherwise show no preview."""
 
-    def send_with_title(url: str, payload: dict[str, Any], *more: Any, **options: Any) -> Any:
+    def send_with_title(url: str, payload: dict[str, Any], *arguments: Any, **options: Any) -> Any:
         for attachment in payload.get("attachments", ()):
             attachment.setdefault("fallback", title)
-        return send(url, payload, *more, **options)
+        return send(url, payload, *arguments, **options)
 
     return send_with_title
 
 
 def _names(schemes: object) -> set[str]:
-    return {schemes} if isinstance(schemes, str) else {*schemes} if isinstance(schemes, tuple | list) else set()
+    if isinstance(schemes, str):
+        return {schemes}
+    if isinstance(schemes, tuple | list):
+        return set(schemes)
+    return set()
 
 
 def _prepare_http() -> None:
-    """Have the library for HTTP trust whom we trust, and follow only redirects that keep a message."""
+    """Make urllib3 and requests trust the same CAs as the server, and follow only redirects that keep the body."""
     connection: Any = import_module("urllib3.connection")
     connection.connection.create_connection = hurried(connection.connection.create_connection)
-    roots = ssl.get_default_verify_paths()
-    make = connection.create_urllib3_context
-    if system := roots.cafile or roots.capath:
-        os.environ.setdefault("REQUESTS_CA_BUNDLE", system)
-    connection.create_urllib3_context = lambda **options: alike(make(**options))
-    follow = requests.Session.get_redirect_target
-    requests.Session.get_redirect_target = lambda session, answer: (  # type: ignore[assignment,method-assign]
-        follow(session, answer) if answer.status_code in {307, 308} else None
+    verify_paths = ssl.get_default_verify_paths()
+    create_context = connection.create_urllib3_context
+    system_bundle = verify_paths.cafile or verify_paths.capath
+    if system_bundle:
+        os.environ.setdefault("REQUESTS_CA_BUNDLE", system_bundle)
+    connection.create_urllib3_context = lambda **options: alike(create_context(**options))
+    get_redirect_target = requests.Session.get_redirect_target
+    requests.Session.get_redirect_target = lambda session, response: (  # type: ignore[assignment,method-assign]
+        get_redirect_target(session, response) if response.status_code in {307, 308} else None
     )
 
 
 def main() -> None:
-    """Send the message."""
-    socket.create_connection = hurried(socket.create_connection)  # for mails
+    """Read the request from standard input, send the notification, and print the report."""
+    socket.create_connection = hurried(socket.create_connection)  # for SMTP
     _prepare_http()
     import apprise  # noqa: PLC0415 takes long
 
-    asked = json.load(sys.stdin)
-    targets = Targets(asked["only"], asked["but"])
+    request = json.load(sys.stdin)
+    tracker = Targets(request["only"], request["but"])
     log = logging.getLogger("apprise")
-    log.addHandler(targets)
+    log.addHandler(tracker)
     log.setLevel(logging.DEBUG)
     log.propagate = False
     asset = apprise.AppriseAsset(app_id="ACME Manager", app_desc="ACME Manager", app_url="")
-    service = apprise.Apprise.instantiate(asked["url"], asset=asset)
+    service = apprise.Apprise.instantiate(request["url"], asset=asset)
     accepted = False
     if service is None:
-        targets.fail(
+        tracker.fail(
             "The URL in 'to' is not a valid Apprise URL. To post to your own service, also set signing_secret."
         )
     else:
-        prepare(service, asked, targets)
-        present(service, asked["title"])
-        targets.follow(service)
-        title, text, form = worded(service, asked["title"], asked["text"])
+        prepare(service, request, tracker)
+        present(service, request["title"])
+        tracker.follow(service)
+        title, text, body_format = worded(service, request["title"], request["text"])
         if service.body_maxlen <= _SHORT:
             text = text[: _PARTS * service.body_maxlen - len(title) - _PARTS]
-        accepted = service.notify(body=text, title=title, notify_type=asked["type"], body_format=form)
-    print(json.dumps(targets.report(accepted=accepted)))  # noqa: T201
+        accepted = service.notify(body=text, title=title, notify_type=request["type"], body_format=body_format)
+    print(json.dumps(tracker.report(accepted=accepted)))  # noqa: T201
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Sends messages, each within a time limit. Errors never have any part of an address that may be a secret."""
+"""Sends notifications, each with a timeout. Errors never contain a part of a URL that may be a secret."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from acme_manager.net.proxy_transport import for_program, learn_from_program
 from acme_manager.net.tls import client_tls
 
 _PROGRAM = Path(__file__).with_name("apprise_program.py")
-_PATIENCE = 90.0  # seconds; the program begins nothing after a third of them
+_PATIENCE = 90.0  # the subprocess starts no new target after a third of this
 _WEBHOOK_PATIENCE = 30.0
 _WITH_HOSTS = frozenset({"http", "https", "mailto", "mailtos", "json", "jsons", "xml", "xmls", "form", "forms"})
 _TYPES = {Tone.BAD: "failure", Tone.WARN: "warning", Tone.BUSY: "info", Tone.GOOD: "success"}
@@ -45,21 +45,24 @@ _INCIDENTS = {
     "pagertree": "thirdparty",
     "signl4": "external_id",
 }
-"""What services that keep incidents call the ID by which we end one, in Apprise, by the scheme of their addresses."""
-# What a program needs to reach the network as we do, and nothing else: the environment has secrets of DNS providers.
+"""For each incident management service, by URL scheme: the Apprise attribute with the ID that resolves an incident."""
+# The subprocess inherits only what it needs to reach the network: the environment has DNS providers' secrets.
 _PASSED = re.compile(
     r"PATH|HOME|LANG|LC_\w+|TZ|SSL_CERT_FILE|SSL_CERT_DIR|REQUESTS_CA_BUNDLE|(https?|all|no)_proxy", re.IGNORECASE
 )
-_PEOPLE = re.compile(r"[^@\s:/]+@[^@\s:/]+|\+?[0-9]{7,15}")  # targets that are no secrets: others may be keys
-# What people type into addresses, and Apprise misunderstands: an @ in a password, and a ; between two values
+_PEOPLE = re.compile(r"[^@\s:/]+@[^@\s:/]+|\+?[0-9]{7,15}")  # safe to show; other targets may be keys
+# Apprise misreads two things that users type into URLs: an @ in a password, and a ; between two values.
 _IN_PASSWORD = re.compile(r"(?<=://)([^:/?#@]*:)([^/?#]*)(?=@[^@/?#]*(?:[/?#]|$))")
 _BETWEEN_VALUES = re.compile(r"(?<=[^?&;]);(?=[^&;=]*(?:[&;]|$))")
-# Messages are plain text. As Markdown, names with an underscore make services refuse them.
+# Notifications are plain text. Sent as Markdown, names with an underscore make services reject them.
 _AS_MARKDOWN = re.compile(r"(?:^|(?<=&))format=markdown(?:&|$)", re.IGNORECASE)
 
 
 class MessageFailed(AcmeManagerError):
-    """Nobody at an address has accepted a message. The text says why, without secrets."""
+    """No recipient of a URL has accepted a notification. The message gives the reason, without secrets.
+
+    `refused` means that the rejection is permanent. `unsure` means that the notification may have arrived anyway.
+    """
 
     def __init__(self, text: str, *, refused: bool = False, unsure: bool = False) -> None:
         super().__init__(text)
@@ -68,7 +71,10 @@ class MessageFailed(AcmeManagerError):
 
 
 class Lack(msgspec.Struct, frozen=True):
-    """Why a target lacks a message; `refused`: it never takes it, `unsure`: it may have it in spite of that."""
+    """The reason (`why`) that one target did not get a notification.
+
+    `refused` means that the rejection is permanent. `unsure` means that the notification may have arrived anyway.
+    """
 
     name: str
     why: str
@@ -77,15 +83,15 @@ class Lack(msgspec.Struct, frozen=True):
 
 
 class SendReport(msgspec.Struct, frozen=True):
-    """What has become of a message that somebody has accepted: who lacks it, by target."""
+    """The result of a notification that at least one target has accepted, with the failures by target ID."""
 
     reached: bool = True
     failed: Mapping[str, Lack] = {}
-    in_clear: bool = False  # a password has crossed the network without TLS, and the address does not allow that
+    in_clear: bool = False  # a password has crossed the network without TLS, and the URL does not allow that
 
 
 def keeps_incidents(url: str) -> bool:
-    """Return whether a service opens an incident for a message, and ends it with another."""
+    """Return whether a service opens an incident for one notification, and resolves it with another."""
     return url.partition("://")[0].lower() in _INCIDENTS
 
 
@@ -98,11 +104,12 @@ async def send_by_apprise(
     only: str = "",
     but: Iterable[str] = (),
 ) -> SendReport:
-    """Send a message to an Apprise URL, and return who lacks it. Raises MessageFailed.
+    """Send a notification to an Apprise URL, and report the targets that failed. Raises NotificationFailed.
 
-    `only` and `but` are targets as in an earlier report; `greeting` is our name for mail servers, if the host has none.
+    `only_target` and `skipped_targets` are target IDs from an earlier report. `helo_name` is this server's name for
+    mail servers, if the host has no fully qualified name.
     """
-    asked = {
+    request = {
         "url": typed(url),
         "title": f"ACME Manager: {message.title}",
         "text": message.text,
@@ -113,58 +120,64 @@ async def send_by_apprise(
         "incident": message.id.partition("-")[0],
         "incident_key": _INCIDENTS.get(url.partition("://")[0].lower(), ""),
     }
-    passed = for_program({name: value for name, value in environ.items() if _PASSED.fullmatch(name)})
-    with trio.move_on_after(_PATIENCE) as limit:
-        done = await trio.run_process(
+    child_environ = for_program({name: value for name, value in environ.items() if _PASSED.fullmatch(name)})
+    with trio.move_on_after(_PATIENCE) as timeout_scope:
+        process = await trio.run_process(
             [sys.executable, "-P", str(_PROGRAM)],
-            stdin=json.dumps(asked).encode(),
+            stdin=json.dumps(request).encode(),
             capture_stdout=True,
             capture_stderr=True,
             check=False,
-            env=passed,
+            env=child_environ,
         )
-    if limit.cancelled_caught:
+    if timeout_scope.cancelled_caught:
         raise MessageFailed(
             f"the notification service did not respond within {_PATIENCE:g} s"
             "; check that this server can reach the service",
             unsure=True,
         )
-    if done.returncode:
-        last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise MessageFailed(masked(f"the notification library Apprise failed: {last or done.returncode}", url))
-    report = msgspec.json.decode(done.stdout, type=SendReport)
-    learn_from_program(passed, in_words(report.failed.values()))
-    other = "one of the recipients" if report.reached else ""
+    if process.returncode:
+        last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise MessageFailed(masked(f"the notification library Apprise failed: {last_line or process.returncode}", url))
+    report = msgspec.json.decode(process.stdout, type=SendReport)
+    learn_from_program(child_environ, in_words(report.failed.values()))
+    anonymous_name = "one of the recipients" if report.reached else ""
     failed = {
-        target: replace(one, name=one.name if _PEOPLE.fullmatch(one.name) else other, why=masked(one.why, url))
-        for target, one in report.failed.items()
+        target: replace(
+            failure,
+            name=failure.name if _PEOPLE.fullmatch(failure.name) else anonymous_name,
+            why=masked(failure.why, url),
+        )
+        for target, failure in report.failed.items()
     }
     if not report.reached:
-        refused = all(one.refused for one in failed.values())
-        unsure = any(one.unsure for one in failed.values())
+        refused = all(failure.refused for failure in failed.values())
+        unsure = any(failure.unsure for failure in failed.values())
         raise MessageFailed(in_words(failed.values()), refused=refused, unsure=unsure)
     return replace(report, failed=failed, in_clear=report.in_clear and "mode=insecure" not in url)
 
 
 def typed(url: str) -> str:
-    """Return an address as Apprise understands it: people don't quote what they type."""
-    before, _, options = _IN_PASSWORD.sub(lambda it: it[1] + it[2].replace("@", "%40"), url).partition("?")
+    """Percent-encode the characters in a URL that Apprise would misread, and remove options not meant for it."""
+    escaped_url = _IN_PASSWORD.sub(lambda match: match[1] + match[2].replace("@", "%40"), url)
+    base_url, _, options = escaped_url.partition("?")
     options = _AS_MARKDOWN.sub("", _BETWEEN_VALUES.sub("%3B", options))
-    options = options if before.startswith("mailto") else options.replace("mode=insecure", "")  # it is ours
-    return f"{before}?{options}" if options else before
+    if not base_url.startswith("mailto"):
+        options = options.replace("mode=insecure", "")  # for other schemes, only this module reads the option
+    return f"{base_url}?{options}" if options else base_url
 
 
 def in_words(lacks: Iterable[Lack]) -> str:
-    """Return who lacks a message, and why."""
-    return "; ".join(f"{one.name}: {one.why}" if one.name else one.why for one in lacks)
+    """Return the failed targets and their reasons as one line."""
+    return "; ".join(f"{failure.name}: {failure.why}" if failure.name else failure.why for failure in lacks)
 
 
 def masked(text: str, url: str) -> str:
-    """Return a text without any part of an address but its scheme, and its host unless that is a token."""
+    """Mask every part of a URL in a text, except its scheme, and its host unless the host is a token."""
     host = _host(url)
     secrets = re.sub(r"(?<=[?&;])[\w+-]+=", "", url.partition("://")[2])
-    parts = {part for one in (secrets, unquote(secrets)) for part in re.split(r"[/:@?&=#,;+\s]+", one)}
-    parts |= {unquote(found[2]) for found in _IN_PASSWORD.finditer(url)}
+    parts = {part for variant in (secrets, unquote(secrets)) for part in re.split(r"[/:@?&=#,;+\s]+", variant)}
+    parts |= {unquote(match[2]) for match in _IN_PASSWORD.finditer(url)}
     for part in sorted(parts - {host}, key=len, reverse=True):
         if len(part) >= _SHORTEST_SECRET:
             text = text.replace(part, "***")
@@ -181,8 +194,8 @@ def _host(url: str) -> str:
 
 async def send_webhook(url: str, secret: str, message: Message, at: datetime, environ: Mapping[str, str]) -> None:
     """Post a message as JSON, signed as Standard Webhooks specifies. Raises MessageFailed."""
-    about = {"id": message.id, "kind": message.kind, "title": message.title, "text": message.text}
-    body = json.dumps({"type": f"acme-manager.{message.kind}", "timestamp": rfc3339(at), "data": about}).encode()
+    data = {"id": message.id, "kind": message.kind, "title": message.title, "text": message.text}
+    body = json.dumps({"type": f"acme-manager.{message.kind}", "timestamp": rfc3339(at), "data": data}).encode()
     headers = {
         "User-Agent": f"acme-manager/{__version__}",
         "Content-Type": "application/json",
@@ -190,18 +203,20 @@ async def send_webhook(url: str, secret: str, message: Message, at: datetime, en
         "webhook-timestamp": str(int(at.timestamp())),
         "webhook-signature": signature(secret, message.id, int(at.timestamp()), body),
     }
-    wire = Connections(client_tls(), environ, most=1, idle=0)
+    transport = Connections(client_tls(), environ, most=1, idle=0)
     try:
         with trio.fail_after(_WEBHOOK_PATIENCE):
-            async with httpx.AsyncClient(transport=wire, timeout=_WEBHOOK_PATIENCE) as client:
-                answer = await client.post(url, content=body, headers=headers, follow_redirects=False)
+            async with httpx.AsyncClient(transport=transport, timeout=_WEBHOOK_PATIENCE) as client:
+                response = await client.post(url, content=body, headers=headers, follow_redirects=False)
     except (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError) as error:
-        lost = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
-        raise MessageFailed(masked(_plain(error), url), unsure=lost) from None  # the original error has the address
-    if not answer.is_success:
+        maybe_delivered = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
         raise MessageFailed(
-            f"the webhook responded with status {answer.status_code}; check the webhook URL and the receiver's log",
-            refused=answer.is_client_error,
+            masked(_plain(error), url), unsure=maybe_delivered
+        ) from None  # the original error has the URL
+    if not response.is_success:
+        raise MessageFailed(
+            f"the webhook responded with status {response.status_code}; check the webhook URL and the receiver's log",
+            refused=response.is_client_error,
         )
 
 
@@ -210,12 +225,12 @@ def _plain(error: Exception) -> str:
         return f"the webhook did not respond within {_WEBHOOK_PATIENCE:g} s"
     if isinstance(error, httpx.ProxyError):
         return f"the webhook can't be reached: {error}"
-    system = next((cause for cause in causes(error) if isinstance(cause, OSError)), None)
-    return f"the webhook can't be reached: {reason_by_system(system) if system else type(error).__name__}"
+    os_error = next((cause for cause in causes(error) if isinstance(cause, OSError)), None)
+    return f"the webhook can't be reached: {reason_by_system(os_error) if os_error else type(error).__name__}"
 
 
 def signature(secret: str, id: str, at: int, body: bytes) -> str:
-    """Return the header `webhook-signature`. Raises MessageFailed if the secret is not one."""
+    """Return the value of the header `webhook-signature`. Raises NotificationFailed if the secret is not base64."""
     key = from_base64(secret.removeprefix(_SECRET))
     if not key:
         raise MessageFailed("signing_secret is not base64; create one with: echo whsec_$(openssl rand -base64 32)")

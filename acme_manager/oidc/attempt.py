@@ -1,4 +1,4 @@
-"""One login attempt: the secrets that tie its steps together, and the response that the browser brings back. Pure."""
+"""The secrets that tie the steps of a login attempt together, and the validation of its callback. No I/O."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _WORDS = {
     "unauthorized_client": (
         "the identity provider rejected this server: ask an administrator to check ui.oidc.client_id and "
         "ui.oidc.client_secret, and that the client may use the authorization code flow"
-    ),  # Keycloak says it of a wrong secret
+    ),  # Keycloak returns this for a wrong client secret
     "invalid_scope": "the identity provider rejected a requested scope: ask an administrator to correct ui.oidc.scopes",
     "redirect_uri_mismatch": (
         "the redirect URI is not registered at the identity provider: ask an administrator to register it, or to "
@@ -38,7 +38,7 @@ _WORDS = {
 
 @attrs.frozen(kw_only=True)
 class LoginAttempt:
-    """The secrets of a login. Until it is over, they must be stored where only this browser can return them."""
+    """The secrets of a login in progress. They must be stored where only the user's browser can return them."""
 
     state: str = attrs.field(repr=False)  # ties the response to the browser that started the login
     nonce: str = attrs.field(repr=False)  # ties the ID token to the request
@@ -59,9 +59,10 @@ def new_attempt() -> LoginAttempt:
 
 
 def code_in(answer: Mapping[str, str], *, state: str, issuer: str) -> str:
-    """Return the code in the query of the provider's redirect to us (OpenID Connect Core 3.1.2.5, 3.1.2.6).
+    """Return the authorization code from the provider's redirect (OpenID Connect Core 3.1.2.5, 3.1.2.6).
 
-    Raises LoginFailed if it belongs to no login of this browser, is from another provider (RFC 9207), or is a refusal.
+    Raises LoginFailed if the redirect belongs to no login of this browser, comes from another provider (RFC 9207), or
+    reports an error.
     """
     if not hmac.compare_digest(answer.get("state", "").encode(), state.encode()):
         raise LoginFailed(
@@ -80,10 +81,10 @@ def code_in(answer: Mapping[str, str], *, state: str, issuer: str) -> str:
 
 
 def said(error: object, description: object, *hidden: str) -> str:
-    """Explain a provider's refusal (RFC 6749 sections 4.1.2.1 and 5.2), and quote it with `hidden` secrets masked."""
-    own = ": ".join(str(one) for one in (error, description) if one)
+    """Explain a provider's error response (RFC 6749 sections 4.1.2.1 and 5.2), and quote it with secrets masked."""
+    quoted = ": ".join(str(part) for part in (error, description) if part)
     for secret in filter(None, hidden):
-        own = own.replace(secret, "***")
-    own = "".join(letter if letter.isprintable() else " " for letter in own)[:_LONGEST]
-    plain = _WORDS.get(str(error), "the identity provider refused the login: try again, or ask an administrator")
-    return f"{plain} ({own})" if own else plain
+        quoted = quoted.replace(secret, "***")
+    quoted = "".join(character if character.isprintable() else " " for character in quoted)[:_LONGEST]
+    explanation = _WORDS.get(str(error), "the identity provider refused the login: try again, or ask an administrator")
+    return f"{explanation} ({quoted})" if quoted else explanation

@@ -1,6 +1,6 @@
-"""What a provider sends: ID tokens, and its discovery document. Pure.
+"""Parses and validates a provider's ID tokens and discovery document. No I/O.
 
-Tokens are validated by signature, issuer, audience, login and times (Core 1.0 section 3.1.3.7).
+Tokens are validated by signature, issuer, audience, nonce and times (Core 1.0 section 3.1.3.7).
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from acme_manager.net.proxy_config import is_loopback
 ALGORITHMS = frozenset(
     {f"{kind}{size}" for kind in ("RS", "PS", "ES") for size in (256, 384, 512)} | {"EdDSA", "Ed25519"}
 )
-"""Asymmetric ones only: neither `none`, nor a MAC, which could be forged with a public key."""
+"""Only asymmetric algorithms: neither `none`, nor a MAC, which could be forged with a public key."""
 
-LEEWAY = 60.0  # seconds of clock skew to allow
+LEEWAY = 60.0
 _SMALLEST_RSA = 2048
 _KEY_TYPES = ("RSA", "EC", "OKP")
 _LAST_INSTANT = 253402300799  # the latest Unix time that fits into a datetime
 _UNREADABLE = (JoseError, ValueError, TypeError, KeyError, RecursionError)  # what joserfc raises for malformed input
 _LONGEST = 255
-_DOTS_IF_ENCRYPTED = 4  # RFC 7516 section 3.1; a signed one has two
+_DOTS_IF_ENCRYPTED = 4  # RFC 7516 section 3.1; a signed token has two
 
 
 class UnknownKey(Exception):
@@ -50,14 +50,14 @@ class _Registry(JWSRegistry):
 
 def read_keys(document: Mapping[str, Any]) -> KeySet:
     """Return the signing keys in a JWK set (RFC 7517 section 5), except unreadable ones and short RSA keys."""
-    raw = document.get("keys")
+    entries = document.get("keys")
     keys = []
     with _without_warnings():
-        for one in raw if isinstance(raw, list) else ():
-            if not isinstance(one, dict) or one.get("kty") not in _KEY_TYPES or one.get("use", "sig") != "sig":
+        for entry in entries if isinstance(entries, list) else ():
+            if not isinstance(entry, dict) or entry.get("kty") not in _KEY_TYPES or entry.get("use", "sig") != "sig":
                 continue
             try:
-                key = JWKRegistry.import_key(one)
+                key = JWKRegistry.import_key(entry)
             except _UNREADABLE:
                 continue
             if not isinstance(key, RSAKey) or key.raw_value.key_size >= _SMALLEST_RSA:
@@ -66,7 +66,7 @@ def read_keys(document: Mapping[str, Any]) -> KeySet:
 
 
 def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
-    """Return a token's claims if one of the keys has signed it. Raises UnknownKey and LoginFailed."""
+    """Return a token's claims if one of the keys has signed it. Raises UnknownSigningKey and LoginFailed."""
     if token.count(".") == _DOTS_IF_ENCRYPTED:
         raise LoginFailed(
             "the ID token is encrypted, which is not supported: configure the identity provider to sign ID tokens for "
@@ -78,9 +78,9 @@ def signed_claims(token: str, keys: KeySet) -> dict[str, Any]:
     except InvalidKeyIdError:
         raise UnknownKey from None
     except _UNREADABLE as error:
-        what = error.error if isinstance(error, JoseError) else "unreadable"
-        reason = _WORDS.get(what, "it is not a signed JWT; check the identity provider's token signing settings")
-        raise LoginFailed(f"the ID token is not valid: {reason} ({what})") from None
+        error_code = error.error if isinstance(error, JoseError) else "unreadable"
+        reason = _WORDS.get(error_code, "it is not a signed JWT; check the identity provider's token signing settings")
+        raise LoginFailed(f"the ID token is not valid: {reason} ({error_code})") from None
 
 
 _WORDS = {
@@ -113,16 +113,17 @@ def check_claims(claims: Mapping[str, Any], *, issuer: str, client_id: str, nonc
         raise LoginFailed("the ID token belongs to a different login attempt (wrong nonce): log in again")
     now = at.timestamp()
     if _instant(claims, "exp") + LEEWAY <= now:
-        late = now - _instant(claims, "exp")
+        seconds_late = now - _instant(claims, "exp")
         raise LoginFailed(
-            f"the ID token expired {late:.0f} s ago: synchronize the clocks of the identity provider and this server"
+            f"the ID token expired {seconds_late:.0f} s ago: synchronize the clocks of the identity provider and this "
+            "server"
         )
     for name in ("iat", "nbf"):
-        early = _instant(claims, name) - now if name == "iat" or name in claims else 0.0
-        if early > LEEWAY:
+        seconds_early = _instant(claims, name) - now if name == "iat" or name in claims else 0.0
+        if seconds_early > LEEWAY:
             raise LoginFailed(
-                f"the ID token is dated {early:.0f} s in the future (claim '{name}'): synchronize the clocks of the "
-                "identity provider and this server"
+                f"the ID token is dated {seconds_early:.0f} s in the future (claim '{name}'): synchronize the clocks "
+                "of the identity provider and this server"
             )
     if not isinstance(claims.get("sub"), str) or not claims["sub"]:
         raise LoginFailed(
@@ -145,22 +146,25 @@ def _without_warnings() -> warnings.catch_warnings[Any]:
 
 
 def claim_in(claims: Mapping[str, Any], name: str) -> Any:
-    """Return a claim by its name, or by its path if it is inside another: `resource_access.CLIENT.roles` at Keycloak.
+    """Return a claim by its name or dotted path, such as Keycloak's `resource_access.CLIENT.roles`, or None.
 
-    Names may contain dots. None if there is none.
+    Claim names may contain dots themselves.
     """
     if name in claims:
         return claims[name]
     parts = name.split(".")
     for end in range(1, len(parts)):
         inner = claims.get(".".join(parts[:end]))
-        if isinstance(inner, Mapping) and (found := claim_in(inner, ".".join(parts[end:]))) is not None:
-            return found
+        if not isinstance(inner, Mapping):
+            continue
+        value = claim_in(inner, ".".join(parts[end:]))
+        if value is not None:
+            return value
     return None
 
 
 def identity_in(claims: Mapping[str, Any], config: OidcConfig) -> Identity:
-    """Return whom verified claims describe. Raises LoginFailed if a configured claim is missing or invalid."""
+    """Return the identity in verified claims. Raises LoginFailed if a configured claim is missing or invalid."""
     unverified = str(claims.get("email_verified")).lower() == "false"  # Amazon Cognito sends it as text
     if unverified and "email" in {config.username_claim, config.groups_claim}:
         raise LoginFailed(
@@ -181,19 +185,21 @@ def identity_in(claims: Mapping[str, Any], config: OidcConfig) -> Identity:
 
 def _groups(claims: Mapping[str, Any], config: OidcConfig) -> tuple[str, ...]:
     name = config.groups_claim
-    elsewhere = claims.get("_claim_names")
-    if name not in claims and isinstance(elsewhere, Mapping) and name in elsewhere:  # Core 1.0 section 5.6.2
+    distributed_claims = claims.get("_claim_names")
+    if (
+        name not in claims and isinstance(distributed_claims, Mapping) and name in distributed_claims
+    ):  # Core 1.0 section 5.6.2
         raise LoginFailed(
             f"you are in too many groups for the identity provider to send them in the claim '{name}'. Ask an "
             "administrator to configure the provider to send only the groups that are assigned to this application"
         )
     groups = claim_in(claims, name) or []
-    if isinstance(groups, Mapping) and all(isinstance(one, Mapping) for one in groups.values()):
+    if isinstance(groups, Mapping) and all(isinstance(value, Mapping) for value in groups.values()):
         groups = list(groups)  # Zitadel's roles, each with the organisations that grant it
     if isinstance(groups, str):
         parts = groups.split(config.groups_separator) if config.groups_separator else [groups]
-        groups = [one.strip() for one in parts if one.strip()]
-    if not isinstance(groups, list) or not all(isinstance(one, str) for one in groups):
+        groups = [part.strip() for part in parts if part.strip()]
+    if not isinstance(groups, list) or not all(isinstance(group, str) for group in groups):
         raise LoginFailed(
             f"the identity provider's claim '{name}' is not a list of group names: set ui.oidc.groups_claim to the "
             "claim that contains the groups"
@@ -222,25 +228,25 @@ class Metadata(msgspec.Struct, frozen=True, kw_only=True):
 def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
     """Read an issuer's discovery document. Raises ProviderUnavailable with the problem and its remedy."""
 
-    def wrong(message: str) -> ProviderUnavailable:
+    def make_unusable_provider_error(message: str) -> ProviderUnavailable:
         return ProviderUnavailable(f"the identity provider {issuer} can't be used: {message}")
 
-    def endpoint(name: str, *, needed: bool = False) -> str:
+    def get_endpoint_url(name: str, *, required: bool = False) -> str:
         url = document.get(name)
-        if url is None and not needed:
+        if url is None and not required:
             return ""
         if not isinstance(url, str) or not _usable(url, issuer):
-            raise wrong(
+            raise make_unusable_provider_error(
                 f"'{name}' in its discovery document is not an https URL; configure the provider to publish https URLs"
             )
         return url
 
     if document.get("issuer") != issuer:
-        found = f"{document.get('issuer')!r:.200}"
-        what = "set ui.oidc.issuer_url to exactly that URL"
-        if "{tenantid}" in found:  # Microsoft's addresses `common` and `organizations`
-            what = "set ui.oidc.issuer_url to that URL with your tenant ID in place of the placeholder"
-        raise wrong(f"its discovery document names the issuer {found}; {what}")
+        published_issuer = f"{document.get('issuer')!r:.200}"
+        advice = "set ui.oidc.issuer_url to exactly that URL"
+        if "{tenantid}" in published_issuer:  # Microsoft's addresses `common` and `organizations`
+            advice = "set ui.oidc.issuer_url to that URL with your tenant ID in place of the placeholder"
+        raise make_unusable_provider_error(f"its discovery document names the issuer {published_issuer}; {advice}")
     methods, challenges, algorithms, scopes = (
         _texts(document.get(name))
         for name in (
@@ -251,23 +257,25 @@ def read_metadata(document: Mapping[str, Any], issuer: str) -> Metadata:
         )
     )
     if challenges and "S256" not in challenges:
-        raise wrong("it does not offer the PKCE method S256; enable S256 at the provider")
+        raise make_unusable_provider_error("it does not offer the PKCE method S256; enable S256 at the provider")
     if algorithms and not algorithms & ALGORITHMS:
-        raise wrong(f"it signs ID tokens with {', '.join(sorted(algorithms))} only; configure it to use RS256 or ES256")
+        raise make_unusable_provider_error(
+            f"it signs ID tokens with {', '.join(sorted(algorithms))} only; configure it to use RS256 or ES256"
+        )
     return Metadata(
         issuer=issuer,
-        authorization_endpoint=endpoint("authorization_endpoint", needed=True),
-        token_endpoint=endpoint("token_endpoint", needed=True),
-        jwks_uri=endpoint("jwks_uri", needed=True),
-        userinfo_endpoint=endpoint("userinfo_endpoint"),
-        end_session_endpoint=endpoint("end_session_endpoint"),
+        authorization_endpoint=get_endpoint_url("authorization_endpoint", required=True),
+        token_endpoint=get_endpoint_url("token_endpoint", required=True),
+        jwks_uri=get_endpoint_url("jwks_uri", required=True),
+        userinfo_endpoint=get_endpoint_url("userinfo_endpoint"),
+        end_session_endpoint=get_endpoint_url("end_session_endpoint"),
         authentication=(POST, BASIC) if methods and BASIC not in methods else (BASIC, POST),
         scopes=scopes,
     )
 
 
 def _texts(value: object) -> frozenset[str] | None:
-    return frozenset(one for one in value if isinstance(one, str)) if isinstance(value, list) else None
+    return frozenset(item for item in value if isinstance(item, str)) if isinstance(value, list) else None
 
 
 def _usable(url: str, issuer: str) -> bool:
@@ -277,5 +285,5 @@ def _usable(url: str, issuer: str) -> bool:
         host = parts.hostname or ""
     except ValueError:
         return False
-    plain = issuer.startswith("http://") and parts.scheme == "http" and is_loopback(host)
-    return bool(host) and parts.username is None and (parts.scheme == "https" or plain)
+    is_local_http = issuer.startswith("http://") and parts.scheme == "http" and is_loopback(host)
+    return bool(host) and parts.username is None and (parts.scheme == "https" or is_local_http)

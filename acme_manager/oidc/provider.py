@@ -1,4 +1,4 @@
-"""An OpenID Connect provider: where to send people to log in, who they are, and where to log out."""
+"""The client for an OpenID Connect provider: authorization URL, code exchange and logout URL."""
 
 from __future__ import annotations
 
@@ -42,16 +42,17 @@ from acme_manager.ports.clock import Clock
 
 _log = structlog.get_logger(__name__)
 
-_FRESH = 3600.0  # seconds until metadata and keys are fetched again
+_FRESH = 3600.0  # for metadata and keys
 _DEFAULT_SCOPES = attrs.fields(OidcConfig).scopes.default
 
 T = TypeVar("T")
 
 
 class OpenIdProvider:
-    """One provider. Its metadata and keys are cached for an hour, metadata for longer while it can't be refreshed.
+    """The client for one OpenID Connect provider.
 
-    All methods raise ProviderUnavailable if the provider does not respond, or not with something usable.
+    Metadata and keys are cached for an hour, and metadata for longer while it can't be refreshed. All methods raise
+    ProviderUnavailable if the provider sends no usable response.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class OpenIdProvider:
         self._keys: _Kept[KeySet] | None = None
 
     async def authorization_url(self, state: str, nonce: str, code_challenge: str, redirect_uri: str) -> str:
-        """Return the URL to send people to for the login (Core 1.0 section 3.1.2.1)."""
+        """Return the URL at which the user logs in (Core 1.0 section 3.1.2.1)."""
         metadata = await self._read_metadata()
         return _with(
             metadata.authorization_endpoint,
@@ -83,9 +84,9 @@ class OpenIdProvider:
         )
 
     async def exchange(self, code: str, verifier: str, redirect_uri: str, nonce: str) -> tuple[Identity, str]:
-        """Redeem a code, and return who has logged in, and the ID token, which is needed to log them out.
+        """Redeem an authorization code, and return the user's identity and the ID token, which the logout needs.
 
-        Raises LoginFailed on a refusal or an untrustworthy response.
+        Raises LoginFailed if the provider rejects the code, or if its response fails validation.
         """
         metadata = await self._read_metadata()
         tokens = await self._redeem(metadata, code, verifier, redirect_uri)
@@ -98,12 +99,13 @@ class OpenIdProvider:
         issuer = self.config.issuer_url
         client_id = self.config.client_id
         check_claims(claims, issuer=issuer, client_id=client_id, nonce=nonce, at=self._clock.now())
-        wanted = {self.config.username_claim, self.config.groups_claim}
-        missing = [name for name in wanted if claim_in(claims, name) is None]
+        required_claims = {self.config.username_claim, self.config.groups_claim}
+        missing = [name for name in required_claims if claim_in(claims, name) is None]
         if missing and metadata.userinfo_endpoint:
-            more = await self._userinfo(metadata.userinfo_endpoint, tokens.get("access_token"), claims["sub"])
-            found = {name: value for name in missing if (value := claim_in(more, name)) is not None}
-            claims = {**more, **claims, **found}
+            userinfo = await self._userinfo(metadata.userinfo_endpoint, tokens.get("access_token"), claims["sub"])
+            userinfo_values = {name: claim_in(userinfo, name) for name in missing}
+            supplied = {name: value for name, value in userinfo_values.items() if value is not None}
+            claims = {**userinfo, **claims, **supplied}
         return identity_in(claims, self.config), tokens["id_token"]
 
     async def logout_url(self, return_to: str, id_token: str = "") -> str | None:
@@ -125,7 +127,10 @@ class OpenIdProvider:
         return tuple(scope for scope in scopes if scope == "openid" or scope in metadata.scopes)
 
     async def _redeem(self, metadata: Metadata, code: str, verifier: str, redirect_uri: str) -> Mapping[str, Any]:
-        """Return the tokens. Many providers accept only one way to send the secret, and don't say which."""
+        """Return the token response.
+
+        Both client authentication methods are tried, because many providers accept only one and don't say which.
+        """
         client_id = self.config.client_id
         secret = self.config.client_secret
         form = {
@@ -134,18 +139,18 @@ class OpenIdProvider:
             "redirect_uri": redirect_uri,
             "code_verifier": verifier,
         }
-        in_form = form | {"client_id": client_id} | ({"client_secret": secret} if secret else {})
-        ways = {BASIC: (form, _basic(client_id, secret)), POST: (in_form, "")}
-        refusals = list[ProviderResponse]()
-        for way in metadata.authentication if secret else (POST,):
-            answer = await self._transport.post(metadata.token_endpoint, *ways[way])
-            if answer.status < 300:
-                return answer.document
-            refusals.append(answer)
-            if answer.status != 401 and answer.document.get("error") != "invalid_client":
+        form_with_credentials = form | {"client_id": client_id} | ({"client_secret": secret} if secret else {})
+        requests_by_method = {BASIC: (form, _basic(client_id, secret)), POST: (form_with_credentials, "")}
+        rejections = list[ProviderResponse]()
+        for method in metadata.authentication if secret else (POST,):
+            response = await self._transport.post(metadata.token_endpoint, *requests_by_method[method])
+            if response.status < 300:
+                return response.document
+            rejections.append(response)
+            if response.status != 401 and response.document.get("error") != "invalid_client":
                 break
-        error, description = (refusals[0].document.get(name) for name in ("error", "error_description"))
-        raise LoginFailed(said(error or refusals[0].said, description, code, verifier, secret))
+        error, description = (rejections[0].document.get(name) for name in ("error", "error_description"))
+        raise LoginFailed(said(error or rejections[0].said, description, code, verifier, secret))
 
     async def _verified(self, metadata: Metadata, token: str) -> Mapping[str, Any]:
         try:
@@ -167,44 +172,44 @@ class OpenIdProvider:
                 "the identity provider sent no usable access token for its userinfo endpoint: configure the provider "
                 "to put the user name and groups into the ID token"
             )
-        answer = await self._transport.get(url, access_token)
-        if answer.status >= 300:
+        response = await self._transport.get(url, access_token)
+        if response.status >= 300:
             raise LoginFailed(
-                f"the identity provider's userinfo endpoint returned status {answer.status}: allow this client to use "
-                "the endpoint, or put the user name and groups into the ID token"
+                f"the identity provider's userinfo endpoint returned status {response.status}: allow this client to "
+                "use the endpoint, or put the user name and groups into the ID token"
             )
-        if answer.document.get("sub") != subject:
+        if response.document.get("sub") != subject:
             raise LoginFailed(
                 "the identity provider's userinfo is about a different user than the ID token (claim 'sub'): log in "
                 "again. If this recurs, check the claim 'sub' in the provider's configuration"
             )
-        return answer.document
+        return response.document
 
     async def _read_metadata(self) -> Metadata:
-        kept = self._metadata
-        if kept is not None and kept.fresh():
-            return kept.value
+        cached = self._metadata
+        if cached is not None and cached.fresh():
+            return cached.value
         try:
             url = f"{self.config.issuer_url.rstrip('/')}/.well-known/openid-configuration"  # section 4
-            value = read_metadata(_found(await self._transport.get(url), url), self.config.issuer_url)
+            metadata = read_metadata(_found(await self._transport.get(url), url), self.config.issuer_url)
         except ProviderUnavailable as error:
-            if kept is None:
+            if cached is None:
                 raise
             _log.warning(
                 "the identity provider's discovery document could not be refreshed; logins use the cached copy. If "
                 "this repeats, check that this server can reach ui.oidc.issuer_url",
                 error=str(error),
             )
-            value = kept.value
-        self._metadata = _Kept(value)
-        return value
+            metadata = cached.value
+        self._metadata = _Kept(metadata)
+        return metadata
 
     async def _read_keys(self, metadata: Metadata) -> KeySet:
-        kept = self._keys
-        if kept is None or not kept.fresh():
-            kept = _Kept(read_keys(_found(await self._transport.get(metadata.jwks_uri), metadata.jwks_uri)))
-            self._keys = kept
-        return kept.value
+        cached = self._keys
+        if cached is None or not cached.fresh():
+            cached = _Kept(read_keys(_found(await self._transport.get(metadata.jwks_uri), metadata.jwks_uri)))
+            self._keys = cached
+        return cached.value
 
 
 class _Kept(msgspec.Struct, Generic[T], frozen=True):
@@ -224,7 +229,7 @@ def _found(answer: ProviderResponse, url: str) -> Mapping[str, Any]:
 
 
 def _with(url: str, **query: str) -> str:
-    """Add parameters to a URL, keeping those that it has."""
+    """Add parameters to a URL, keeping its existing parameters."""
     parts = urlsplit(url)
     return urlunsplit(parts._replace(query="&".join(filter(None, (parts.query, urlencode(query))))))
 
@@ -236,7 +241,7 @@ def _basic(client_id: str, secret: str) -> str:
 
 
 _LARGEST = 256 * 1024
-_PATIENCE = 10.0  # seconds for a whole request
+_PATIENCE = 10.0
 _HEADERS = {
     "User-Agent": f"acme-manager/{__version__}",
     "Accept": "application/json",
@@ -250,18 +255,21 @@ class ProviderResponse:
     """The provider's response. The document may contain secrets, so the repr omits it."""
 
     status: int
-    document: Mapping[str, Any] = attrs.field(repr=False)  # empty for a refusal that is not JSON
-    page: str = attrs.field(repr=False)  # what to call a web page that came in place of JSON, mostly from a proxy
+    document: Mapping[str, Any] = attrs.field(repr=False)  # empty for an error response that is not JSON
+    page: str = attrs.field(repr=False)  # of a web page sent instead of JSON, usually by a proxy
 
     @property
     def said(self) -> str:
-        """The status, and the page if there is one: whoever sent secrets has to mask them."""
+        """The status, and the description of any web page. A caller that sent secrets must mask them."""
         return f"status {self.status} and {self.page}" if self.page else f"status {self.status}"
 
 
 @attrs.frozen(eq=False, repr=False)
 class ProviderTransport:
-    """Sends requests to one provider. Logins are rare, so it keeps no connection. In tests, `wire` is the network."""
+    """Sends HTTP requests to one provider. Logins are rare, so connections are not reused.
+
+    Tests replace the network through `http_transport`.
+    """
 
     config: OidcConfig
     environ: Mapping[str, str] = attrs.field(repr=False)
@@ -278,33 +286,37 @@ class ProviderTransport:
     async def _send(
         self, method: str, url: str, headers: Mapping[str, str], form: Mapping[str, str] | None
     ) -> ProviderResponse:
-        where = f"the identity provider ({method} {url})"
+        error_prefix = f"the identity provider ({method} {url})"
         try:
             with trio.fail_after(_PATIENCE):
                 # Proxies are read from `environ`, which includes `.env`.
-                wire = self.wire or Connections(tls_context(self.config), self.environ, most=1, idle=0)
-                async with httpx.AsyncClient(transport=wire, timeout=_PATIENCE, follow_redirects=False) as client:
+                transport = self.wire or Connections(tls_context(self.config), self.environ, most=1, idle=0)
+                async with httpx.AsyncClient(transport=transport, timeout=_PATIENCE, follow_redirects=False) as client:
                     request = client.build_request(method, url, headers={**_HEADERS, **headers}, data=form)
-                    answer = await client.send(request, stream=True)
-                    status, body = answer.status_code, await body_of(answer, _LARGEST)
+                    response = await client.send(request, stream=True)
+                    status = response.status_code
+                    body = await body_of(response, _LARGEST)
         except (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError) as error:
-            raise ProviderUnavailable(f"{where} {_plain(error)}") from error
+            raise ProviderUnavailable(f"{error_prefix} {_plain(error)}") from error
         if body is None:
-            raise ProviderUnavailable(f"{where} responded with more than {_LARGEST} bytes: check ui.oidc.issuer_url")
+            raise ProviderUnavailable(
+                f"{error_prefix} responded with more than {_LARGEST} bytes: check ui.oidc.issuer_url"
+            )
         if status >= 500 or 300 <= status < 400:
             raise ProviderUnavailable(
-                f"{where} responded with status {status}: try again later, or check the provider and ui.oidc.issuer_url"
+                f"{error_prefix} responded with status {status}: try again later, or check the provider and "
+                "ui.oidc.issuer_url"
             )
         document = object_in(body)
         if document is None and status < 300 and _TOKEN.fullmatch(body):
-            told = (
+            message = (
                 "responded with a signed or encrypted token: configure the provider to send userinfo to this client "
                 "as plain JSON"
             )
-            raise ProviderUnavailable(f"{where} {told}")
+            raise ProviderUnavailable(f"{error_prefix} {message}")
         if document is None and status < 300:
-            raise ProviderUnavailable(f"{where} did not respond with a JSON object: check ui.oidc.issuer_url")
-        page = page_in(answer.headers.get("content-type", ""), body.decode(errors="replace"))
+            raise ProviderUnavailable(f"{error_prefix} did not respond with a JSON object: check ui.oidc.issuer_url")
+        page = page_in(response.headers.get("content-type", ""), body.decode(errors="replace"))
         return ProviderResponse(status, document or {}, page)
 
 
@@ -318,15 +330,19 @@ def tls_context(config: OidcConfig) -> ssl.SSLContext:
 
 
 def _plain(error: Exception) -> str:
-    found = list(causes(error))
-    if (untrusted := distrust(error)) is not None:
-        own = (
+    error_chain = list(causes(error))
+    untrusted = distrust(error)
+    if untrusted is not None:
+        private_ca_advice = (
             "; if a private CA or a proxy issued the certificate, set ui.oidc.ca_file to a file with that CA's root "
             "certificate"
         )
-        return f"has a TLS certificate that is not trusted ({untrusted.verify_message}){remedy_for(untrusted, own)}"
+        return (
+            "has a TLS certificate that is not trusted "
+            f"({untrusted.verify_message}){remedy_for(untrusted, private_ca_advice)}"
+        )
     if isinstance(error, httpx.TimeoutException | trio.TooSlowError):
         return f"did not respond within {_PATIENCE:.0f} s: try again later, or check the network path from this server"
-    system = next((cause for cause in found if isinstance(cause, OSError)), None)
-    said = reason(system) if system is not None else next(filter(None, map(str, found)), "")
-    return f"can't be reached: {said or type(error).__name__}"
+    os_error = next((cause for cause in error_chain if isinstance(cause, OSError)), None)
+    detail = reason(os_error) if os_error is not None else next(filter(None, map(str, error_chain)), "")
+    return f"can't be reached: {detail or type(error).__name__}"

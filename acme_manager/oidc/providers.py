@@ -1,4 +1,4 @@
-"""The OpenID Connect provider that is configured."""
+"""Caches the client for the configured OpenID Connect provider."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class OpenIdProviders:
-    """The provider for the current configuration."""
+    """Holds the client for the current configuration, so that its cached metadata and keys are reused."""
 
     def __init__(self, clock: Clock, wire: httpx.AsyncBaseTransport | None = None) -> None:
         self._clock = clock
@@ -23,7 +23,7 @@ class OpenIdProviders:
         self._last: tuple[Mapping[str, str], OpenIdProvider] | None = None
 
     def of(self, config: OidcConfig, environ: Mapping[str, str]) -> OpenIdProvider:
-        """Return the provider for a configuration: the same one, with its cache, until the configuration changes."""
+        """Return the cached client, or a new one if the configuration or environment has changed."""
         from acme_manager.oidc.provider import OpenIdProvider  # noqa: PLC0415 few need it and its libraries
 
         if self._last is None or self._last[0] != environ or self._last[1].config != config:

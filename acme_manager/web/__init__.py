@@ -1,5 +1,5 @@
-"""The web UI: pages rendered by the server, which load nothing from other hosts and work without JavaScript.
+"""The web UI: server-rendered pages that load nothing from other hosts and work without JavaScript.
 
-Begin with `certificates.py`, a typical page, then `forms.py`, where all that people submit arrives. `site.py` lists the
-other pages.
+Start with `certificates.py`, a typical page, then read `forms.py`, which handles every form submission. `site.py` lists
+all pages.
 """

@@ -1,4 +1,8 @@
-"""`/ui/acme-clients`: those that have no ACME key, and wait for a decision. `/ui/acme-key`: a key for the others."""
+"""The pages for ACME clients.
+
+`/ui/acme-clients` lists the clients without EAB credentials that are pending approval. `/ui/acme-key` shows a token's
+EAB credentials.
+"""
 
 from __future__ import annotations
 
@@ -23,29 +27,29 @@ from acme_manager.web.viewer import Viewer, find_overseer
 
 routes = Blueprint("ui_acme_clients", __name__, url_prefix="/ui")
 
-_MOST = 100  # accounts that are shown
+_MOST = 100
 _issued_at = attrgetter("issued_at")
 
 
 @routes.get("/acme-clients")
 async def clients() -> Response:
-    """Show the clients that wait, and the tokens whose rights they can get."""
+    """Show the clients that are pending approval, and the tokens whose permissions they can get."""
     viewer = await find_overseer()
     settings = services().settings.config.acme_server
-    waiting = pending_accounts() if settings.url else ()
+    pending = pending_accounts() if settings.url else ()
     return await page_or_json(
         "acme_clients.html",
         viewer,
-        to_builtins(waiting),
-        waiting=[(one, from_milliseconds(one.created_at)) for one in waiting],
-        tokens=_tokens() if waiting else (),
+        to_builtins(pending),
+        waiting=[(account, from_milliseconds(account.created_at)) for account in pending],
+        tokens=_tokens() if pending else (),
         possible=settings.approval,
     )
 
 
 @submitted(routes, "acme-client-approve", "acme_account.approve", admin=True)
 async def approve_client(_viewer: Viewer, form: Form) -> Response:
-    """Give a client the rights of a token."""
+    """Approve a client, and give it the permissions of a token."""
     if not form["token"]:
         raise InvalidRequest("select the token whose permissions the ACME client should get", "token")
     await approve(form["account"], form["token"])
@@ -54,67 +58,71 @@ async def approve_client(_viewer: Viewer, form: Form) -> Response:
 
 @submitted(routes, "acme-client-refuse", "acme_account.refuse", admin=True)
 async def refuse_client(_viewer: Viewer, form: Form) -> Response:
-    """Refuse a client."""
+    """Deny a pending client."""
     refuse(form["account"])
     return go_to("acme-clients", said="client-refused")
 
 
 @submitted(routes, "acme-clients-clear", "acme_account.clear", admin=True)
 async def clear(_viewer: Viewer, _form: Form) -> Response:
-    """Forget all clients that wait."""
+    """Remove all pending clients from the list."""
     clear_list()
     return go_to("acme-clients", said="clients-cleared")
 
 
 def _tokens() -> Sequence[Token]:
-    """Return the tokens with which ACME clients can order, by owner."""
+    """Return the tokens with which ACME clients can order, sorted by owner."""
     now = services().clock.now()
-    usable = [one for one in services().tokens.list() if one.has_acme_key and now < end_of(one.expires)]
-    return sorted(usable, key=lambda one: (one.username, one.purpose, one.id))
+    usable = [token for token in services().tokens.list() if token.has_acme_key and now < end_of(token.expires)]
+    return sorted(usable, key=lambda token: (token.username, token.purpose, token.id))
 
 
 class KeyUser:
-    """An ACME client's account, its certificates, the latest first, and who fetched one of them last."""
+    """An ACME account, its certificates (latest first), and their `last` download."""
 
     def __init__(self, account: str, certificates: Sequence[Certificate]) -> None:
         self.account = account
         self.certificates = sorted(certificates, key=_issued_at, reverse=True)
-        fetches = (fetch for one in certificates for fetch in services().fetches.of(one.id))
+        fetches = (fetch for certificate in certificates for fetch in services().fetches.of(certificate.id))
         self.last = max(fetches, key=attrgetter("at"), default=None)
 
 
 @submitted(routes, "acme-key", "token.acme_key")
 async def show(viewer: Viewer, form: Form) -> Response:
-    """Show the key of a token to administrators, and that of their own token to others."""
+    """Show a token's EAB credentials to those who manage the token, or to a viewer who logged in with it."""
     token = _token(viewer, form["id"])
     current_request().audited = token.id
-    key = await acme_key_of(token)
+    credentials = await acme_key_of(token)
     name = example_name(token.domains)
-    known = [
-        one.filled_in(directory=key.directory, kid=key.kid, hmac_key=key.hmac_key, name=name) for one in acme_clients()
+    client_guides = [
+        guide.filled_in(directory=credentials.directory, kid=credentials.kid, hmac_key=credentials.hmac_key, name=name)
+        for guide in acme_clients()
     ]
-    users = _users(token)
+    account_usage = _users(token)
     return await page(
         "acme_key.html",
         viewer,
         section="tokens" if viewer.manages() else "",
         token=token,
-        key=key,
-        clients=known,
-        users=users[:_MOST],
-        others=len(users[_MOST:]),
+        key=credentials,
+        clients=client_guides,
+        users=account_usage[:_MOST],
+        others=len(account_usage[_MOST:]),
     )
 
 
 def _users(token: Token) -> Sequence[KeyUser]:
-    """Return the accounts that have certificates with a token's rights, the latest first."""
+    """Return the ACME accounts that got certificates with a token's permissions, latest first."""
     accounts = accounts_of(token)
-    certificates = dict[str, list[Certificate]]()
-    for one in services().certificates.list(Access(token.username)):
-        if one.acme_account in accounts:
-            certificates.setdefault(one.acme_account, []).append(one)
-    users = [KeyUser(id, theirs) for id, theirs in certificates.items()]
-    return sorted(users, key=lambda user: _issued_at(user.certificates[0]), reverse=True)
+    certificates_by_account = dict[str, list[Certificate]]()
+    for certificate in services().certificates.list(Access(token.username)):
+        if certificate.acme_account in accounts:
+            certificates_by_account.setdefault(certificate.acme_account, []).append(certificate)
+    usages = [
+        KeyUser(account_id, account_certificates)
+        for account_id, account_certificates in certificates_by_account.items()
+    ]
+    return sorted(usages, key=lambda usage: _issued_at(usage.certificates[0]), reverse=True)
 
 
 def _token(viewer: Viewer, id: str) -> Token:

@@ -168,7 +168,7 @@ def _row(viewer: Viewer, request: ApprovalRequest) -> ApprovalRow:
     awaits_viewer = is_open and any(team in request.outstanding_teams for team in teams)
     is_own = awaits_viewer and services().approvals.is_applicant(participant, request)
     if status is Status.PENDING:
-        # Administrators could withdraw any request, but those of others they deny.
+        # Administrators could withdraw any request, but are offered Deny for the requests of other users.
         may_withdraw = participant.may_cancel(request) and (is_own or not viewer.admin)
     else:
         may_withdraw = status is Status.APPROVED and bool(teams)

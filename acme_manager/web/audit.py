@@ -1,4 +1,4 @@
-"""`/ui/audit`: who did what, and for administrators a check that nobody has tampered with the log."""
+"""`/ui/audit`: the audit log, its CSV export, and the verification of its hash chain."""
 
 from __future__ import annotations
 
@@ -51,18 +51,18 @@ async def audit() -> Response:
     error = None
     try:
         query = _with_days(asked_for(viewer.read_access))
-        found = await services().audit.search(query, limit=_PAGE, before=args.get("cursor", ""))
-    except InvalidRequest as wrong:
+        audit_page = await services().audit.search(query, limit=_PAGE, before=args.get("cursor", ""))
+    except InvalidRequest as query_error:
         if wants_json():
             raise
-        error = told(wrong)
-        found = AuditPage(entries=(), cursor="", complete=True, back_to=0)
+        error = told(query_error)
+        audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
     filters = {name: args.get(name, "") for name in ("q", "action", "actor", "object", "from", "to")}
     return await page_or_json(
         "audit.html",
         viewer,
-        page_of(found),
-        found=found,
+        page_of(audit_page),
+        found=audit_page,
         filters=filters,
         kinds=_KINDS,
         events=EVENTS,
@@ -74,57 +74,60 @@ async def audit() -> Response:
 
 @routes.get("/audit-csv")
 async def export_matches() -> Response:
-    """Return all matches as CSV; auditors can tell by its last row later whether the log is still the same."""
+    """Return all matching entries as CSV. The last row lets auditors verify later that the log is unchanged."""
     viewer = await find_viewer()
     viewer.require_login()
     query = _with_days(asked_for(viewer.read_access))
-    last = list[AuditRecord]()
+    trailer = list[AuditRecord]()
     if viewer.oversees:
-        found = await services().audit.verify()
-        at = milliseconds(services().clock.now())
-        said = "altered" if found.breaks else f"intact; digest of its end: {found.digest}"
-        last.append(AuditRecord(at=at, actor=SYSTEM, action="audit.verify", detail="" if found.next else said))
-    return await export(query, ExportFormat.CSV, mark=csv_mark(), last=last)
+        verification = await services().audit.verify()
+        now_ms = milliseconds(services().clock.now())
+        summary = "altered" if verification.breaks else f"intact; digest of its end: {verification.digest}"
+        trailer.append(
+            AuditRecord(at=now_ms, actor=SYSTEM, action="audit.verify", detail="" if verification.next else summary)
+        )
+    return await export(query, ExportFormat.CSV, mark=csv_mark(), last=trailer)
 
 
 @routes.get("/audit-verify")
 async def verify() -> Response:
-    """Verify the chain of stored entries: a changed, missing or swapped one breaks it."""
+    """Verify the hash chain of the stored entries. A changed, missing or swapped entry breaks the chain."""
     viewer = await find_overseer()
     verdict = await services().audit.verify(queried_number("begin") or 1)
     return await page("audit_verify.html", viewer, verdict=verdict)
 
 
 def _way_back(entry: AuditRecord) -> str:
-    """Return the page that can restore what was deleted; empty if there is nothing to restore."""
+    """Return the page that can restore a deleted certificate; empty if there is nothing to restore."""
     if entry.action != DELETION or entry.refused or services().certificates.list(EVERYTHING, entry.object):
         return ""
     return of_certificate(CertificateId.from_key(entry.object))
 
 
 def _spans(now: datetime) -> Sequence[tuple[str, dict[str, str]]]:
-    """Return the spans of days that most people look for, as filters."""
+    """Return the most common date ranges, each as a label and filter values."""
     today = now.date()
-    ago = {days: str(today - timedelta(days=days)) for days in (0, 1, 6)}
+    days_ago = {days: str(today - timedelta(days=days)) for days in (0, 1, 6)}
     return (
         ("Any time", {"from": "", "to": ""}),
-        ("Today", {"from": ago[0], "to": ago[0]}),
-        ("Yesterday", {"from": ago[1], "to": ago[1]}),
-        ("Last 7 days", {"from": ago[6], "to": ago[0]}),
+        ("Today", {"from": days_ago[0], "to": days_ago[0]}),
+        ("Yesterday", {"from": days_ago[1], "to": days_ago[1]}),
+        ("Last 7 days", {"from": days_ago[6], "to": days_ago[0]}),
     )
 
 
 def _with_days(query: AuditSearch) -> AuditSearch:
-    """Read `from` and `to` as days of the reader, both included: people enter days, programs exact times.
+    """Apply the filters that the UI interprets differently from the API.
 
-    `changes` are all actions without those that change nothing.
+    `from` and `to` are inclusive days in the browser's time zone: people enter days, API clients exact times. The
+    action `changes` selects all actions except the routine actions that change nothing.
     """
     if query.action == _KINDS[1][0]:
-        sees = query.seen or bool
-        query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE and sees(entry))
+        is_visible = query.seen or bool
+        query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE and is_visible(entry))
     args = current_request().args
     zone = reader_zone()
-    first, last = (moment(args.get(name, ""), zone) for name in ("from", "to"))
-    since = milliseconds(first) if first else query.since
-    until = milliseconds(last.astimezone(zone) + timedelta(days=1)) - 1 if last else query.until
+    first_day, last_day = (moment(args.get(name, ""), zone) for name in ("from", "to"))
+    since = milliseconds(first_day) if first_day else query.since
+    until = milliseconds(last_day.astimezone(zone) + timedelta(days=1)) - 1 if last_day else query.until
     return replace(query, since=since, until=until)

@@ -1,6 +1,6 @@
-"""`/ui/operations`: start, pause, resume and abort operations on many certificates, and follow their progress.
+"""`/ui/operations`: start, pause, resume and abort bulk operations, and follow their progress.
 
-`/ui/certificates-labels` and `-owner` change many for which nothing is ordered.
+`/ui/certificates-labels` and `/ui/certificates-owner` change many certificates without ordering new ones.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ routes = Blueprint("ui_operations", __name__, url_prefix="/ui")
 
 _TYPED = "typed"
 _ABORT = "abort"
-_READERS = 200  # to select from
+_READERS = 200  # tokens that the preview offers to revoke
 LABELS = {
     "kind": "Action",
     "all": "All certificates",
@@ -57,39 +57,41 @@ LABELS = {
     _TYPED: "Confirmation",
 }
 _BETWEEN = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"[,;\t\n]+")}
-_SHOWN = 5  # serial numbers
+_SHOWN = 5
 _LINES = re.compile(r"[,\n]+")
 _OWNER = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^,\n]+))')
 
 
 class Draft(msgspec.Struct, frozen=True, kw_only=True):
-    """An operation that has not been started. `kind` is empty until one has been chosen."""
+    """A bulk operation that has not been started. `kind` is empty until the user has chosen one."""
 
     kind: str = ""
     params: OperationParams
 
     @classmethod
     def read(cls, form: Form) -> Draft:
-        """Read a draft."""
+        """Parse the bulk operation form."""
 
-        def many(name: str) -> tuple[str, ...]:
+        def split_field_values(name: str) -> tuple[str, ...]:
             parts = (part.strip() for value in form.all(name) for part in _BETWEEN.get(name, _LINES).split(value))
             return tuple(dict.fromkeys(part for part in parts if part))
 
-        def owners() -> Iterator[str]:
-            for quoted, plain in (found.groups() for value in form.all("owners") for found in _OWNER.finditer(value)):
-                yield quoted.replace('""', '"') if quoted else plain.strip()
+        def parse_owner_names() -> Iterator[str]:
+            for value in form.all("owners"):
+                for match in _OWNER.finditer(value):
+                    quoted_name, plain_name = match.groups()
+                    yield quoted_name.replace('""', '"') if quoted_name else plain_name.strip()
 
         kind = form["kind"]
-        read = {str: form.__getitem__, bool: form.ticked, int: form.number, tuple: many}
-        found: dict[str, Any] = {
-            field.name: read[type(field.default)](field.name) for field in attrs.fields(OperationParams)
+        readers_by_type = {str: form.__getitem__, bool: form.ticked, int: form.number, tuple: split_field_values}
+        values: dict[str, Any] = {
+            field.name: readers_by_type[type(field.default)](field.name) for field in attrs.fields(OperationParams)
         }
-        found |= {"owners": tuple(dict.fromkeys(name for name in owners() if name)), "preview": False}
-        found |= {"issued_before": _in_utc(found["issued_before"]), "to": found["to"] if kind == "move" else ""}
+        values |= {"owners": tuple(dict.fromkeys(name for name in parse_owner_names() if name)), "preview": False}
+        values |= {"issued_before": _in_utc(values["issued_before"]), "to": values["to"] if kind == "move" else ""}
         if kind != "replace":  # the form hides them
-            found |= {"new_key_type": "", "days": 0, "share": 0, "any_time": False}
-        return cls(kind=kind if kind in set(OperationKind) else "", params=OperationParams(**found))
+            values |= {"new_key_type": "", "days": 0, "share": 0, "any_time": False}
+        return cls(kind=kind if kind in set(OperationKind) else "", params=OperationParams(**values))
 
     @property
     def chosen(self) -> OperationKind:
@@ -100,55 +102,67 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def owners(self) -> str:
-        """The owners as people can type them."""
+        """The owners as a comma-separated list, quoted where necessary."""
         return ", ".join(map(quoted, self.params.owners))
 
     @property
     def fields(self) -> Iterator[tuple[str, str]]:
-        """The fields of a form with the same content, without empty ones. Several values are one field, as forms can't
-        have thousands."""
+        """The non-empty form fields of this draft. A list becomes one field, because a form can't have thousands."""
         for name, value in {"kind": self.kind, **attrs.asdict(self.params), "owners": self.owners}.items():
-            if value:
-                yield name, ",".join(value) if isinstance(value, tuple) else "on" if value is True else str(value)
+            if not value:
+                continue
+            if isinstance(value, tuple):
+                yield name, ",".join(value)
+            elif value is True:
+                yield name, "on"
+            else:
+                yield name, str(value)
 
 
 def quoted(owner: str) -> str:
-    """Return an owner for a list separated by commas: in quotes if blanks, commas or quotes are part of the name."""
-    plain = owner == owner.strip() and not {",", '"'} & set(owner)
-    return owner if plain else '"{}"'.format(owner.replace('"', '""'))
+    """Quote an owner for a comma-separated list if the name has surrounding whitespace, commas or quotes."""
+    is_plain = owner == owner.strip() and not {",", '"'} & set(owner)
+    return owner if is_plain else '"{}"'.format(owner.replace('"', '""'))
 
 
 def _in_utc(text: str) -> str:
-    """Add what people leave out, time and zone, as UTC. Invalid text is returned unchanged, for the error to quote."""
+    """Add a missing time and zone, as UTC. Invalid text is returned unchanged, so the error can quote it."""
     try:
-        at = datetime.fromisoformat(text)
+        parsed = datetime.fromisoformat(text)
     except ValueError:
         return text
-    return text if at.tzinfo is not None else rfc3339(at.replace(tzinfo=UTC))
+    return text if parsed.tzinfo is not None else rfc3339(parsed.replace(tzinfo=UTC))
 
 
 async def in_words(said: Selector | OperationParams, known: Iterable[Certificate] = ()) -> list[tuple[str, str]]:
-    """Describe what certificates are selected by, as terms and texts; those that are `known` by their titles."""
+    """Describe a selection as pairs of label and text. A serial number of a given certificate shows as its title."""
     serials = said.serials
-    more = f" and {len(serials) - _SHOWN} more" if len(serials) > _SHOWN else ""
-    shown = tuple(map(typed_serial, serials[:_SHOWN]))
+    more_suffix = f" and {len(serials) - _SHOWN} more" if len(serials) > _SHOWN else ""
+    listed_serials = tuple(map(typed_serial, serials[:_SHOWN]))
     titles = dict[str, str]()
-    turns = Checkpoints()
-    for one in known if shown else ():
-        if (serial := plain_serial(one.serial)) in shown:
-            titles[serial] = title_of(one)
-        await turns.take()
-    unknown = bool(set(shown) - titles.keys())
-    named = [key.partition("/")[2] for key in said.keys] if isinstance(said, Selector) and said.owners else []
+    checkpoints = Checkpoints()
+    for certificate in known if listed_serials else ():
+        serial = plain_serial(certificate.serial)
+        if serial in listed_serials:
+            titles[serial] = title_of(certificate)
+        await checkpoints.take()
+    separator = ", " if more_suffix else " or "
+    has_unknown_serial = bool(set(listed_serials) - titles.keys())
+    certificate_names = (
+        [key.partition("/")[2] for key in said.keys] if isinstance(said, Selector) and said.owners else []
+    )
     pairs = [
         ("Selection", "all certificates" if said.all else ""),
         ("Issuer", " or ".join(said.issuers)),
         ("Owner", listed(map(quoted, said.owners))),
         ("Name", " or ".join(said.names)),
         ("Key type", " or ".join(said.key_types)),
-        ("Certificates", "" if unknown else ", ".join(titles[one] for one in shown) + more),
-        ("Certificate", listed(named)),
-        ("Serial number", (", " if more else " or ").join(serials[:_SHOWN]) + more if unknown else ""),
+        (
+            "Certificates",
+            "" if has_unknown_serial else ", ".join(titles[serial] for serial in listed_serials) + more_suffix,
+        ),
+        ("Certificate", listed(certificate_names)),
+        ("Serial number", separator.join(serials[:_SHOWN]) + more_suffix if has_unknown_serial else ""),
         ("Labels", " and ".join(said.labels)),
         ("Marked for early renewal", "yes" if said.ari else ""),
         ("Issued before", instant(said.issued_before, "")),
@@ -165,48 +179,54 @@ def what_of_old(kind: OperationKind, *, revoke: bool) -> str:
 
 def reason_in_words(reason: Reason | None) -> str:
     """Return the label of a revocation reason; empty if none is given."""
-    return "" if reason is None else REASONS[reason][0] if reason in REASONS else reason.name
+    if reason is None:
+        return ""
+    return REASONS[reason][0] if reason in REASONS else reason.name
 
 
 @routes.get("/operations")
 async def operations() -> Response:
-    """Show the operations that have not ended, and the last ones that have."""
+    """Show the unfinished bulk operations, and the most recent finished ones."""
     viewer = await find_overseer()
-    known = services().operations
-    found = known.list()
-    shown = [(one, await known.progress(one)) for one in found]
-    data = [await operation_record(one) for one in found]
-    drills = [(one, progress, known.drills.outcome(one)) for one, progress in shown if one.share]
-    return await page_or_json("operations.html", viewer, data, shown=shown, drills=drills)
+    service = services().operations
+    bulk_operations = service.list()
+    rows = [(bulk_operation, await service.progress(bulk_operation)) for bulk_operation in bulk_operations]
+    data = [await operation_record(bulk_operation) for bulk_operation in bulk_operations]
+    drills = [
+        (bulk_operation, progress, service.drills.outcome(bulk_operation))
+        for bulk_operation, progress in rows
+        if bulk_operation.share
+    ]
+    return await page_or_json("operations.html", viewer, data, shown=rows, drills=drills)
 
 
 @routes.get("/operation")
 async def operation() -> Response:
     """Show one operation, with its failures."""
     viewer = await find_overseer()
-    known = services().operations
-    id = current_request().args.get("id", "")
-    await wait_for_copy(lambda: known.get(id))
-    one = known.get(id)
-    found = await known.progress(one)
+    service = services().operations
+    operation_id = current_request().args.get("id", "")
+    await wait_for_copy(lambda: service.get(operation_id))
+    bulk_operation = service.get(operation_id)
+    progress = await service.progress(bulk_operation)
     return await page_or_json(
         "operation.html",
         viewer,
-        await operation_record(one),
-        outcome=known.drills.outcome(one) if one.share else None,
-        one=one,
-        progress=found,
-        causes=grouped(found.failures),
-        selection=await in_words(one.selector, services().certificates.list(EVERYTHING)),
-        old=what_of_old(one.kind, revoke=one.revoke),
-        reason=reason_in_words(one.reason),
+        await operation_record(bulk_operation),
+        outcome=service.drills.outcome(bulk_operation) if bulk_operation.share else None,
+        one=bulk_operation,
+        progress=progress,
+        causes=grouped(progress.failures),
+        selection=await in_words(bulk_operation.selector, services().certificates.list(EVERYTHING)),
+        old=what_of_old(bulk_operation.kind, revoke=bulk_operation.revoke),
+        reason=reason_in_words(bulk_operation.reason),
     )
 
 
 @form_page(routes, "operation-new", kept=True, admin=True)
 async def new_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form; if only the confirmation is wrong, ask for that again."""
-    if isinstance(error, InvalidRequest) and any(one.where == _TYPED for one in error.complaints):
+    if isinstance(error, InvalidRequest) and any(field_error.where == _TYPED for field_error in error.complaints):
         return await _preview_page(viewer, form, error)
     draft = Draft.read(form)
     facets = (await services().catalogue.rows(EVERYTHING, CatalogueQuery(limit=1))).facets
@@ -239,16 +259,16 @@ async def preview(viewer: Viewer, form: Form) -> Response:
 async def start(_viewer: Viewer, form: Form) -> Response:
     """Start the operation if the confirmed number of certificates is still right."""
     draft = Draft.read(form)
-    known = services().operations
-    total = len((await known.survey(draft.chosen, draft.params)).left)
+    service = services().operations
+    total = len((await service.survey(draft.chosen, draft.params)).left)
     if form[_TYPED].replace(",", "").replace(" ", "") != str(total):
         raise InvalidRequest(
             f"the number you typed does not match the selection, which now has {count(total, 'certificate')}: "
             f"check the selection, then type {total} to confirm",
             _TYPED,
         )
-    begun, _ = await begin_noted(draft.chosen, draft.params)
-    return go_to("operation", id=begun.id, said="started")
+    started, _ = await begin_noted(draft.chosen, draft.params)
+    return go_to("operation", id=started.id, said="started")
 
 
 @submitted(routes, "operation-pause", "operation.pause", admin=True)
@@ -265,15 +285,15 @@ async def resume(_viewer: Viewer, form: Form) -> Response:
 
 @form_page(routes, "operation-abort", admin=True)
 async def abort_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Ask for confirmation."""
-    one = services().operations.get(form["id"])
-    progress = await services().operations.progress(one)
-    return await page("operation_abort.html", viewer, one=one, progress=progress, failure=error)
+    """Ask for confirmation before a bulk operation is aborted."""
+    bulk_operation = services().operations.get(form["id"])
+    progress = await services().operations.progress(bulk_operation)
+    return await page("operation_abort.html", viewer, one=bulk_operation, progress=progress, failure=error)
 
 
 @abort_page.submitted("operation.abort")
 async def abort(_viewer: Viewer, form: Form) -> Response:
-    """Abort an operation: start nothing more, for good."""
+    """Abort a bulk operation permanently. Orders that are in progress still finish."""
     if form[_TYPED].lower() != _ABORT:
         raise InvalidRequest(f"type '{_ABORT}' to confirm", _TYPED)
     return await _change(form, OperationState.ABORTED, "aborted")
@@ -281,12 +301,12 @@ async def abort(_viewer: Viewer, form: Form) -> Response:
 
 def grouped(failures: Sequence[Failure]) -> list[tuple[tuple[str, str], list[CertificateId]]]:
     """Return the certificates that failed in the same way, by cause and error, the most frequent first."""
-    found: dict[tuple[str, str], tuple[tuple[str, str], list[CertificateId]]] = {}
-    for one in failures:
-        id = CertificateId.from_key(one.key)
-        alike = one.cause, without_names(one.error, (id.domain, id.name))
-        found.setdefault(alike, ((one.cause, one.error), []))[1].append(id)
-    return sorted(found.values(), key=lambda same: -len(same[1]))
+    groups: dict[tuple[str, str], tuple[tuple[str, str], list[CertificateId]]] = {}
+    for failure in failures:
+        certificate_id = CertificateId.from_key(failure.key)
+        group_key = failure.cause, without_names(failure.error, (certificate_id.domain, certificate_id.name))
+        groups.setdefault(group_key, ((failure.cause, failure.error), []))[1].append(certificate_id)
+    return sorted(groups.values(), key=lambda group: -len(group[1]))
 
 
 async def _change(form: Form, to: OperationState, said: str) -> Response:
@@ -296,15 +316,16 @@ async def _change(form: Form, to: OperationState, said: str) -> Response:
 
 
 async def _preview_page(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
-    current_request().action, draft = None, Draft.read(form)  # not audited, as nothing is changed
-    found = await services().operations.preview(draft.chosen, draft.params)
+    current_request().action = None  # not audited, as nothing is changed
+    draft = Draft.read(form)
+    result = await services().operations.preview(draft.chosen, draft.params)
     return await page(
         "operation_preview.html",
         viewer,
         draft=draft,
-        found=found,
-        unable=grouped(found.unable),
-        readers=[Machine(services().tokens.get(one.id)) for one in found.readers[:_READERS]],
+        found=result,
+        unable=grouped(result.unable),
+        readers=[Machine(services().tokens.get(reader.id)) for reader in result.readers[:_READERS]],
         selection=await in_words(draft.params, services().certificates.list(EVERYTHING)),
         old=what_of_old(draft.chosen, revoke=draft.params.revoke),
         reason=reason_in_words(parse_reason(draft.params.reason)),
@@ -317,7 +338,7 @@ async def _preview_page(viewer: Viewer, form: Form, error: BaseException | None 
 async def _quick_page(
     template: str, viewer: Viewer, form: Form, error: BaseException | None = None, done: ChangedMany | None = None
 ) -> Response:
-    """Show the form, and what has come of it."""
+    """Render the form that changes labels or the owner, with the result of a submission."""
     draft = Draft.read(form)
     return await page(
         template,
@@ -343,8 +364,8 @@ async def ask_labels(viewer: Viewer, form: Form) -> Response:
 
 @submitted(routes, "certificates-label", "certificate.label", _labels, admin=True)
 async def label(viewer: Viewer, form: Form) -> Response:
-    """Change the labels."""
-    add, remove = (tuple(one.strip() for one in form[name].split(",") if one.strip()) for name in ("add", "remove"))
+    """Add and remove labels on the selected certificates."""
+    add, remove = (tuple(part.strip() for part in form[name].split(",") if part.strip()) for name in ("add", "remove"))
     params = LabelParams.of(Draft.read(form).params, add=add, remove=remove)
     return await _labels(viewer, form, done=await label_noted(params))
 
@@ -357,6 +378,6 @@ async def ask_owner(viewer: Viewer, form: Form) -> Response:
 
 @submitted(routes, "certificates-transfer", "certificate.transfer", _owner, admin=True)
 async def transfer(viewer: Viewer, form: Form) -> Response:
-    """Transfer the certificates."""
+    """Transfer the selected certificates to another owner."""
     params = attrs.evolve(Draft.read(form).params, to=services().owners.meant_by(form["to"]))
     return await _owner(viewer, form, done=await transfer_noted(params))

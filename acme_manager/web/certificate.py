@@ -1,6 +1,6 @@
-"""`/ui/certificate`: everything about one certificate, a request for one, or what is left of a deleted one.
+"""`/ui/certificate`: the details of a certificate, of a request for one, or of a deleted certificate.
 
-Everyone who may read it can download it as PEM, and only its owner the private key.
+Everyone who may read a certificate can download it as PEM. Only its owner can download the private key.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ DELETION = "certificate.delete"
 
 
 class StoredData(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate's data from storage; `wrong` says why something is missing, `gone` that all of it is."""
+    """A certificate's chain and versions from storage.
+
+    `wrong` is the reason why some of the data is missing. `gone` is set if storage doesn't have the certificate.
+    """
 
     chain: Sequence[Link] = ()
     versions: Sequence[CertificateVersion] = ()
@@ -79,30 +82,34 @@ class StoredData(msgspec.Struct, frozen=True, kw_only=True):
 
 @routes.get("/certificate")
 async def certificate() -> Response:
-    """Show the page, or return its data to programs."""
+    """Show the page, or return its data as JSON."""
     viewer = await find_viewer()
-    known = services().certificates
-    id = wanted(viewer, current_request().args)
-    queued = None if wants_json() or existing(viewer, id) else services().queued_requests.get(id)
+    service = services().certificates
+    certificate_id = wanted(viewer, current_request().args)
+    queued = (
+        None if wants_json() or existing(viewer, certificate_id) else services().queued_requests.get(certificate_id)
+    )
     if queued is not None and queued in visible_queue(viewer):
         return await page("certificate_queued.html", viewer, queued=queued, rows=rows_for(viewer, queued))
-    await wait_for_copy(lambda: known.attempts(id, viewer.read_access) or known.find(id, viewer.read_access))
+    await wait_for_copy(
+        lambda: service.attempts(certificate_id, viewer.read_access) or service.find(certificate_id, viewer.read_access)
+    )
     attempts: Sequence[Mapping[str, Any]] = ()
     with suppress(CertificateNotFound):
-        attempts = known.attempts(id, viewer.read_access)
+        attempts = service.attempts(certificate_id, viewer.read_access)
         return await _with_certificate(
-            viewer, await services().catalogue.entry(known.find(id, viewer.read_access).id), attempts
+            viewer, await services().catalogue.entry(service.find(certificate_id, viewer.read_access).id), attempts
         )
-    return await _without_certificate(viewer, id, attempts)
+    return await _without_certificate(viewer, certificate_id, attempts)
 
 
 def wanted(viewer: Viewer, args: Mapping[str, str]) -> CertificateId:
-    """Return which certificate a request is about, and note that: by `name`, or by `issuer` and `domain`.
+    """Return the certificate ID in a request (`name`, or `issuer` and `domain`), and record it for the audit log.
 
-    Raises InvalidRequest, and CertificateNotFound if it belongs to another owner.
+    Raises InvalidRequest, and CertificateNotFound if the viewer can't see the owner.
     """
     request = current_request()
-    owner, issuer, domain, name = (args.get(one, "") for one in ("owner", "issuer", "domain", "name"))
+    owner, issuer, domain, name = (args.get(parameter, "") for parameter in ("owner", "issuer", "domain", "name"))
     if not owner:
         raise InvalidRequest("the URL lacks the parameter 'owner': add it, or use the Certificates page", "owner")
     if not name and not (issuer and domain):
@@ -111,12 +118,12 @@ def wanted(viewer: Viewer, args: Mapping[str, str]) -> CertificateId:
             "or use the Certificates page",
             "name",
         )
-    id = CertificateId(owner, "" if name else issuer, "" if name else domain, name)
-    request.names = {"issuer": id.issuer, "domain": id.domain, "name": id.name}
-    request.audited = id.key
+    certificate_id = CertificateId(owner, "" if name else issuer, "" if name else domain, name)
+    request.names = {"issuer": certificate_id.issuer, "domain": certificate_id.domain, "name": certificate_id.name}
+    request.audited = certificate_id.key
     if not viewer.sees(owner):
-        raise CertificateNotFound(id.key)
-    return id
+        raise CertificateNotFound(certificate_id.key)
+    return certificate_id
 
 
 def may_have_key(viewer: Viewer, owner: str) -> bool:
@@ -125,53 +132,64 @@ def may_have_key(viewer: Viewer, owner: str) -> bool:
 
 
 async def _with_certificate(viewer: Viewer, entry: CatalogueEntry, attempts: Sequence[Mapping[str, Any]]) -> Response:
-    known = entry.certificate
-    kept = await _read_kept(known.id)
-    renewal = services().plans.describe(known)
-    hosts = services().hosts.of(known.id)
-    dns, http = effective_challenge(known, services().issuers)
+    record = entry.certificate
+    stored_data = await _read_kept(record.id)
+    renewal = services().plans.describe(record)
+    hosts = services().hosts.of(record.id)
+    dns, http = effective_challenge(record, services().issuers)
     if wants_json():
-        facts = certificate_to_json(known) | {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http}
-        seen = [
-            {"host": it.report.host, "at": it.at, "version": it.report.version}
-            | {"installed": one.installed, "use": one.use}
-            for it, one in hosts
+        facts = certificate_to_json(record) | {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http}
+        host_entries = [
+            {
+                "host": host_report.report.host,
+                "at": host_report.at,
+                "version": host_report.report.version,
+                "installed": deployment.installed,
+                "use": deployment.use,
+            }
+            for host_report, deployment in hosts
         ]
-        more = {"condition": entry.condition, "hosts": seen}
-        read = {"chain": kept.chain, "versions": kept.versions, "storage": kept.wrong}
-        return answer({**facts, "renewal": renewal, "attempts": attempts, **more, **read})
-    shown = [_shown(one, services().clock.now()) for one in attempts]
+        status = {"condition": entry.condition, "hosts": host_entries}
+        from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.wrong}
+        return answer({**facts, "renewal": renewal, "attempts": attempts, **status, **from_storage})
+    attempt_views = [_shown(attempt, services().clock.now()) for attempt in attempts]
     endpoint = server_endpoint()
-    client_only = chain_is_client_only(kept.chain)
+    client_only = chain_is_client_only(stored_data.chain)
+    readable = not viewer.public and viewer.may(Scope.READ, record.owner)
+    challenge = ""
+    if dns:
+        challenge = f"dns-01 with {dns}"
+    elif http:
+        challenge = f"http-01 with {display_name(http)}"
     return await page(
         "certificate.html",
         viewer,
         one=entry,
-        certificate=known,
-        more=[(one.label, getattr(known, one.name)) for one in FURTHER],
-        id=known.id,
+        certificate=record,
+        more=[(field.label, getattr(record, field.name)) for field in FURTHER],
+        id=record.id,
         condition=entry.condition,
-        life=TimelineBar(title_of(known), entry.timeline) if entry.timeline is not None else None,
-        lifetime_notice=shortened_lifetime(known),
+        life=TimelineBar(title_of(record), entry.timeline) if entry.timeline is not None else None,
+        lifetime_notice=shortened_lifetime(record),
         renewal=renewal,
-        attempts=shown,
-        renewal_wait=_renewal_wait(viewer, known),
+        attempts=attempt_views,
+        renewal_wait=_renewal_wait(viewer, record),
         hosts=hosts,
         lookalikes=services().owners.lookalikes() if viewer.sees_all else {},
-        shared=services().shared_names.of_new(known.key),
-        alike=services().certificates.lookalikes(known, viewer.read_access),
-        fetches=services().fetches.of(known.id),
+        shared=services().shared_names.of_new(record.key),
+        alike=services().certificates.lookalikes(record, viewer.read_access),
+        fetches=services().fetches.of(record.id),
         purpose_of=services().tokens.purpose_of,
-        kept=kept,
-        dane=services().tlsa.summary(known),
-        earlier=[one for one in distinct(kept.versions) if one.fingerprint != known.fingerprint],
-        challenge=f"dns-01 with {dns}" if dns else f"http-01 with {display_name(http)}" if http else "",
-        key_for_viewer=not known.csr and may_have_key(viewer, known.owner),
-        readable=(readable := not viewer.public and viewer.may(Scope.READ, known.owner)),
-        guides=guides(known, endpoint, client_only=client_only) if readable else (),
+        kept=stored_data,
+        dane=services().tlsa.summary(record),
+        earlier=[version for version in distinct(stored_data.versions) if version.fingerprint != record.fingerprint],
+        challenge=challenge,
+        key_for_viewer=not record.csr and may_have_key(viewer, record.owner),
+        readable=readable,
+        guides=guides(record, endpoint, client_only=client_only) if readable else (),
         endpoint=endpoint,
         client_only=client_only,
-        **_outcome(shown),
+        **_outcome(attempt_views),
     )
 
 
@@ -185,128 +203,136 @@ def _renewal_wait(viewer: Viewer, certificate: Certificate) -> str:
 
 async def _without_certificate(viewer: Viewer, id: CertificateId, attempts: Sequence[Mapping[str, Any]]) -> Response:
     deleted = None
-    wrong = None
-    under_way = bool(attempts) and attempts[0].get("outcome") == RUNNING
+    storage_error = None
+    is_running = bool(attempts) and attempts[0].get("outcome") == RUNNING
     try:
-        deleted = None if under_way or wants_json() else await find_deleted(viewer, id)
+        deleted = None if is_running or wants_json() else await find_deleted(viewer, id)
     except StorageUnavailable as error:
-        wrong = error
+        storage_error = error
     if not attempts and deleted is None:
-        raise wrong or CertificateNotFound(services().certificates.locate(id).key)
+        raise storage_error or CertificateNotFound(services().certificates.locate(id).key)
     if wants_json():
-        named = {"owner": id.owner, "issuer": id.issuer, "domain": id.domain, "name": id.name}
-        return answer({**{name: value for name, value in named.items() if value}, "attempts": attempts})
+        id_fields = {"owner": id.owner, "issuer": id.issuer, "domain": id.domain, "name": id.name}
+        return answer({**{name: value for name, value in id_fields.items() if value}, "attempts": attempts})
     newest = None
     now = services().clock.now()
     with suppress(ValueError):  # written by a node of another version
         newest = attempt_from_json(attempts[0]) if attempts else None
+    attempt_views = [_shown(attempt, now) for attempt in attempts]
     return await page(
         "certificate_request.html",
         viewer,
         id=id,
         deleted=deleted,
-        wrong=wrong,
+        wrong=storage_error,
         title=title_of((deleted and deleted.certificate) or (newest and newest.request) or id),
-        attempts=(shown := [_shown(one, now) for one in attempts]),
+        attempts=attempt_views,
         condition=failed_request(newest, now) if newest else None,
-        **_outcome(shown),
+        **_outcome(attempt_views),
         retry=request_again(id) if attempts and viewer.may_change(Scope.CREATE, id) else "",
     )
 
 
 def _outcome(attempts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
-    """Return what has come of an action on the page before, as soon as that is known."""
-    said = current_request().args.get("said", "")
-    if said not in _AWAITED or not attempts or attempts[0]["running"]:
+    """Return the template context that reports the result of the user's last action, once its attempt has ended."""
+    flash_key = current_request().args.get("said", "")
+    if flash_key not in _AWAITED or not attempts or attempts[0]["running"]:
         return {"again": False}
     failed = attempts[0]["failed"]
-    return {"news": "" if failed else _ISSUED, "again": failed and said == "renewing"}
+    return {"news": "" if failed else _ISSUED, "again": failed and flash_key == "renewing"}
 
 
 async def _read_kept(id: CertificateId) -> StoredData:
-    """Read chain and versions, but don't wait long: people open this page when something is down."""
+    """Read the chain and versions with a short timeout, because users often open this page during an outage."""
     certificates = services().certificates
-    if known := services().health.latest.get("storage"):
-        return StoredData(wrong=known)
-    wrong: dict[str, None] = {}
+    storage_error = services().health.latest.get("storage")
+    if storage_error:
+        return StoredData(wrong=storage_error)
+    errors: dict[str, None] = {}  # an ordered set
 
-    async def ask(question: Callable[[CertificateId], Any]) -> Any:
+    async def read_or_record_error(read: Callable[[CertificateId], Any]) -> Any:
         try:
             with in_time():
-                return await question(id)
+                return await read(id)
         except CertificateNotFound:
             raise
         except AcmeManagerError as error:
-            wrong[str(error)] = None
+            errors[str(error)] = None
         return None
 
     try:
-        chain, versions = await together(ask, (certificates.chain, certificates.versions))
+        chain, versions = await together(read_or_record_error, (certificates.chain, certificates.versions))
     except CertificateNotFound as error:
         return StoredData(gone=True, wrong=str(error))
-    return StoredData(chain=chain or (), versions=versions or (), wrong="; ".join(wrong))
+    return StoredData(chain=chain or (), versions=versions or (), wrong="; ".join(errors))
 
 
 def _shown(record: Mapping[str, Any], now: datetime) -> dict[str, Any]:
-    """Return a stored attempt (services/activity/attempts.py) with what a page shows of it besides."""
+    """Return a stored attempt (services/activity/attempts.py) with the derived fields that templates need."""
     outcome = str(record.get("outcome", ""))
     began = moment(record.get("began"))
     if outcome == RUNNING and began is not None and now >= began + STALE:
         outcome = INTERRUPTED
-    tone, word = _WORDS.get(outcome, (Tone.WARN, outcome))
+    severity, label = _WORDS.get(outcome, (Tone.WARN, outcome))
     return {
         **dict.fromkeys(("reason", "issuer", "error", "problem", "records"), ""),
         **record,
-        "tone": tone,
-        "word": word,
+        "tone": severity,
+        "word": label,
         "running": outcome == RUNNING,
         "failed": outcome in {FAILED, INTERRUPTED},
         "began": began,
         "ended": moment(record.get("ended")),
-        "steps": steps_of(outcome, {str(one.get("step")): moment(one.get("at")) for one in record.get("steps", ())}),
+        "steps": steps_of(outcome, {str(step.get("step")): moment(step.get("at")) for step in record.get("steps", ())}),
     }
 
 
 def steps_of(outcome: str, taken: Mapping[str, datetime | None]) -> list[dict[str, Any]]:
-    """Return all steps, with when they were `done`, or that one is under way (`now`) or has `failed`.
+    """Return an attempt's steps, each with its state: `done` (with the time), `now`, `failed` or empty.
 
-    The others are still to come, or the CA did not require them, as it had validated the names before.
+    A step with an empty state is still to come, or was skipped because the CA had validated the names before.
     """
-    wanted = [step for step in _ORDER if outcome not in {DELETED, REMOVED} or step in taken]
-    done = max((at for at, step in enumerate(wanted, 1) if step in taken), default=0)
-    state = {RUNNING: "now", FAILED: "failed", INTERRUPTED: "failed"}.get(outcome, "")
-    shown = [
-        {
-            "label": "challenge presented" if step is Step.PRESENTED else step.value,
-            "state": "done" if step in taken else state if at == done else "",
-            "at": taken.get(step),
-        }
-        for at, step in enumerate(wanted)
-    ]
+    expected_steps = [step for step in _ORDER if outcome not in {DELETED, REMOVED} or step in taken]
+    next_index = max((number for number, step in enumerate(expected_steps, 1) if step in taken), default=0)
+    next_state = {RUNNING: "now", FAILED: "failed", INTERRUPTED: "failed"}.get(outcome, "")
+    rows: list[dict[str, Any]] = []
+    for index, step in enumerate(expected_steps):
+        state = ""
+        if step in taken:
+            state = "done"
+        elif index == next_index:
+            state = next_state
+        label = "challenge presented" if step is Step.PRESENTED else step.value
+        rows.append({"label": label, "state": state, "at": taken.get(step)})
     if Step.REVOKED in taken:
-        label = "old certificate revoked" if wanted else "revoked"
-        shown.append({"label": label, "state": "done", "at": taken[Step.REVOKED]})
-    return shown
+        label = "old certificate revoked" if expected_steps else "revoked"
+        rows.append({"label": label, "state": "done", "at": taken[Step.REVOKED]})
+    return rows
 
 
 @submitted(routes, "certificate-revoke-earlier", "certificate.revoke")
 async def revoke_earlier(viewer: Viewer, form: Form) -> Response:
-    """Have the CAs revoke what the certificate has replaced."""
-    id = certificate_at(viewer, form, Scope.UPDATE).id
-    await services().removal.revoke_earlier(id, None if viewer.admin else viewer.acting_for(id.owner))
-    return go_to(of_certificate(id, said="earlier-revoked"))
+    """Revoke the earlier versions of the certificate at their CAs."""
+    certificate_id = certificate_at(viewer, form, Scope.UPDATE).id
+    await services().removal.revoke_earlier(
+        certificate_id, None if viewer.admin else viewer.acting_for(certificate_id.owner)
+    )
+    return go_to(of_certificate(certificate_id, said="earlier-revoked"))
 
 
 @submitted(routes, "certificate-renew", "certificate.renew")
 async def renew(viewer: Viewer, form: Form) -> Response:
     """Start renewing the certificate unchanged, and go to its page, which shows the progress."""
-    id = certificate_at(viewer, form, Scope.UPDATE).id
-    caller = None if viewer.admin else viewer.acting_for(id.owner)
-    return go_to(of_certificate(await services().certificates.begin_renewal(caller, id), said="renewing"))
+    certificate_id = certificate_at(viewer, form, Scope.UPDATE).id
+    caller = None if viewer.admin else viewer.acting_for(certificate_id.owner)
+    return go_to(of_certificate(await services().certificates.begin_renewal(caller, certificate_id), said="renewing"))
 
 
 class Deleted(msgspec.Struct, frozen=True, kw_only=True):
-    """What can be restored, by the viewer or (not `offered`) by others. `by` is empty if that is unknown."""
+    """A deleted certificate that can be restored.
+
+    `offered` is set if the viewer may restore it. `by` is who deleted it, or empty if that is unknown.
+    """
 
     certificate: Certificate | None
     offered: bool
@@ -315,13 +341,14 @@ class Deleted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def find_deleted(viewer: Viewer, id: CertificateId) -> Deleted | None:
-    """Return what can be restored, and by whom it was deleted, as the audit log has it. Raises StorageUnavailable."""
+    """Return a deleted certificate, with its deletion from the audit log, or None. Raises StorageUnavailable."""
     if viewer.public:
         return None
     with suppress(CertificateNotFound, StorageDenied), in_time():
-        version, key = await services().removal.deleted(id, viewer.read_access), services().certificates.locate(id).key
-        known = None if version.stored is None else version.stored.certificate
-        covered = not viewer.write_access.limited if known is None else viewer.write_access.covers(known)
+        version = await services().removal.deleted(id, viewer.read_access)
+        key = services().certificates.locate(id).key
+        record = None if version.stored is None else version.stored.certificate
+        covered = not viewer.write_access.limited if record is None else viewer.write_access.covers(record)
         query = AuditSearch(
             action=DELETION,
             object=safe_text(key),
@@ -330,7 +357,7 @@ async def find_deleted(viewer: Viewer, id: CertificateId) -> Deleted | None:
         )
         deletion = next(iter((await services().audit.search(query, limit=1)).entries), None)
         return Deleted(
-            certificate=known,
+            certificate=record,
             offered=viewer.may(Scope.DELETE, id.owner) and covered,
             by=(deletion.purpose or deletion.actor.removeprefix("oidc ")) if deletion else "",
             at=moment(deletion.at) if deletion else None,
@@ -340,11 +367,11 @@ async def find_deleted(viewer: Viewer, id: CertificateId) -> Deleted | None:
 
 @submitted(routes, "certificate-restore", "certificate.restore")
 async def restore(viewer: Viewer, form: Form) -> Response:
-    """Take back the deletion of a certificate."""
-    id = id_of(form.sent)
-    note(viewer, id, Scope.DELETE)
+    """Restore a deleted certificate."""
+    certificate_id = id_of(form.sent)
+    note(viewer, certificate_id, Scope.DELETE)
     try:
-        stored = await services().removal.restore(id, viewer.acting_for(id.owner))
+        stored = await services().removal.restore(certificate_id, viewer.acting_for(certificate_id.owner))
     except ApprovalPending as pending:
         current_request().note_pending_approval(pending, always=True)
         return go_to("approvals", said="approval-requested")
@@ -360,7 +387,7 @@ _FILES: Mapping[str, tuple[str, Callable[[str], str]]] = {
     "fullchain": (".fullchain.pem", str),
     "chain": (".chain.pem", lambda text: text.partition(_END)[2]),
 }
-"""The extension of each file, and what takes it out of the leaf followed by its chain."""
+"""The file extension of each download, and the function that extracts its content from the full chain."""
 
 
 @routes.get("/certificate-file")
@@ -368,17 +395,18 @@ async def file() -> Response:
     """Return the certificate, its chain, or both (`part`), as PEM."""
     viewer = await find_viewer()
     args = current_request().args
-    if (part := args.get("part", "")) not in _FILES:
+    part = args.get("part", "")
+    if part not in _FILES:
         raise InvalidRequest(f"'part' must be one of {', '.join(_FILES)}", "part")
-    extension, taken_from = _FILES[part]
-    id = wanted(viewer, args)
-    viewer.require(Scope.READ, id.owner, id.key)
-    stored = await _read(viewer, id)
+    extension, extract = _FILES[part]
+    certificate_id = wanted(viewer, args)
+    viewer.require(Scope.READ, certificate_id.owner, certificate_id.key)
+    stored = await _read(viewer, certificate_id)
     try:
-        content = taken_from(Parts.of(stored).fullchain)
+        content = extract(Parts.of(stored).fullchain)
     except ValueError as error:
         raise StorageUnavailable(
-            f"the certificate '{id.key}' can't be read from storage: {error}. Try renewing the certificate"
+            f"the certificate '{certificate_id.key}' can't be read from storage: {error}. Try renewing the certificate"
         ) from error
     return _as_file(stored, content.encode(), extension, _PEM)
 
@@ -397,28 +425,28 @@ async def private_key(viewer: Viewer, form: Form) -> Response:
 @form_page(routes, "certificate-pkcs12")
 async def pkcs12_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for a password for the PKCS#12 file."""
-    known = services().certificates.find(_owned(viewer, form), viewer.read_access)
-    old = form.ticked("old")
-    return await page("certificate_pkcs12.html", viewer, certificate=known, old=old, failure=error)
+    record = services().certificates.find(_owned(viewer, form), viewer.read_access)
+    legacy_format = form.ticked("old")
+    return await page("certificate_pkcs12.html", viewer, certificate=record, old=legacy_format, failure=error)
 
 
 @pkcs12_page.submitted("key.download")
 async def pkcs12_file(viewer: Viewer, form: Form) -> Response:
     """Return certificate, chain and private key in one password-protected file."""
     stored = await _read(viewer, _owned(viewer, form))
-    password = form.sent.get("password", "")  # it may begin or end with a blank
+    password = form.sent.get("password", "")  # not stripped: a password may begin or end with a space
     return _as_file(stored, pkcs12_of(stored, password, old=form.ticked("old")), ".p12", "application/x-pkcs12")
 
 
 def _owned(viewer: Viewer, form: Form) -> CertificateId:
     """Return the form's certificate. Raises CertificateNotFound, and Denied if the viewer can't get its private key."""
-    id = wanted(viewer, form.sent)
-    if not may_have_key(viewer, id.owner):
+    certificate_id = wanted(viewer, form.sent)
+    if not may_have_key(viewer, certificate_id.owner):
         raise Denied(
             "only the certificate's owner can download its private key; administrators can't. Log in with one of the "
             "owner's tokens. The token needs the scope 'read'"
         )
-    return id
+    return certificate_id
 
 
 async def _read(viewer: Viewer, id: CertificateId) -> StoredCertificate:
@@ -429,14 +457,14 @@ async def _read(viewer: Viewer, id: CertificateId) -> StoredCertificate:
 
 def _as_file(stored: StoredCertificate, content: bytes, extension: str, kind: str) -> Response:
     name = file_name(stored.certificate, extension)
-    plain = "".join(one if one.isascii() else "_" for one in name)
-    attached = f'attachment; filename="{plain}"'
-    if plain != name:  # the first one is for programs that don't know RFC 6266
-        attached += f"; filename*=UTF-8''{quote(name)}"
-    return Response(content, headers={"Content-Disposition": attached}, content_type=kind)
+    ascii_name = "".join(character if character.isascii() else "_" for character in name)
+    disposition = f'attachment; filename="{ascii_name}"'
+    if ascii_name != name:  # the ASCII name is the fallback for clients without RFC 6266
+        disposition += f"; filename*=UTF-8''{quote(name)}"
+    return Response(content, headers={"Content-Disposition": disposition}, content_type=kind)
 
 
-LENGTH = 1000  # of a lifetime in its picture, however many days it has: so renewal windows can be compared
+LENGTH = 1000  # the same for every lifetime, so that renewal windows can be compared
 _STATES = {
     "early": "the renewal window has not opened yet",
     "open": "the renewal window is open",
@@ -448,25 +476,30 @@ _STATES = {
 
 
 class TimelineBar:
-    """A certificate's line. Positions are from 0 (issued) to LENGTH (expired).
+    """The bar that visualizes a certificate's lifetime. Positions run from 0 (issued) to TIMELINE_LENGTH (expired).
 
-    `state` is one of _STATES. It depends on the renewal window, not on a number of days.
+    `state` is a key of _TIMELINE_STATE_DESCRIPTIONS. It depends on the renewal window, not on a number of days.
     """
 
     def __init__(self, title: str, life: Timeline) -> None:
-        def place(at: datetime) -> int:
+        def to_bar_position(at: datetime) -> int:
             return round(LENGTH * life.place(at))
 
-        self.now = place(life.now)
-        self.window = life.window and tuple(map(place, life.window))
-        self.planned = life.planned and place(life.planned)
+        self.now = to_bar_position(life.now)
+        self.window = life.window and tuple(map(to_bar_position, life.window))
+        self.planned = life.planned and to_bar_position(life.planned)
         if life.now >= life.expiry:
             self.state = "over"
         elif life.window is None:
             self.state = "unplanned" if life.planned is None else "forced"
         else:
             start, end = life.window
-            self.state = "late" if life.now >= end else "open" if life.now >= start else "early"
+            if life.now >= end:
+                self.state = "late"
+            elif life.now >= start:
+                self.state = "open"
+            else:
+                self.state = "early"
         self.words = _words(title, life, self.state)
 
 
@@ -475,8 +508,10 @@ def _words(title: str, life: Timeline, state: str) -> str:
         "" if life.window is None else f" Its renewal window is from {_on(life.window[0])} to {_on(life.window[1])}."
     )
     planned = "" if life.planned is None else f" Renewal is planned for {_on(life.planned)}."
-    past = f"{life.place(life.now):.0%} of its lifetime has passed"
-    return f"{title} is valid from {_on(life.issued)} to {_on(life.expiry)}.{window}{planned} {past}; {_STATES[state]}."
+    elapsed = f"{life.place(life.now):.0%} of its lifetime has passed"
+    return (
+        f"{title} is valid from {_on(life.issued)} to {_on(life.expiry)}.{window}{planned} {elapsed}; {_STATES[state]}."
+    )
 
 
 def _on(at: datetime) -> str:

@@ -1,7 +1,7 @@
-"""The forms about a certificate: request, update, revoke and delete it.
+"""The forms that request, update, revoke and delete a certificate.
 
-The first two show while people type whether it can work, and what it takes; the others ask for the name. Before them
-are their fields, and how these become the API's parameters.
+The request and update forms show preflight results while the user types. The revoke and delete forms ask for the
+certificate's name as confirmation. The first part of this module converts form fields to the API's parameters.
 """
 
 from __future__ import annotations
@@ -82,25 +82,26 @@ LABELS: Mapping[str, str] = {
     "confirm": "Confirmation",
     "serial": "Serial number",
     "whose_key": "Key",
-    **{one.name: one.label for one in FURTHER},
+    **{field.name: field.label for field in FURTHER},
 }
 """The labels of fields, in the order of the page."""
 
 CHALLENGES: Mapping[str, str] = {"dns_challenge": "challenge", "http_challenge": "challenge"}
 _NOTHING = Certificate()
 _NUMBER = re.compile(r"-?\d{1,9}", re.ASCII)
-_OWN_WORDS = {"certificate", "allowed"}  # shown only if not OK; otherwise pages say it themselves, or it is obvious
+_OWN_WORDS = {"certificate", "allowed"}  # the page already shows their success, or it is obvious
 
 
 def params_of(form: Form, present: Certificate | None = None) -> CertificateParams:
-    """Convert a form to the API's parameters; `present` is the certificate to update. Raises InvalidRequest."""
-    (dns, http), (domain, *more) = _challenge(form), names_of(form)
+    """Convert a form to the API's parameters; `current` is the certificate to update. Raises InvalidRequest."""
+    dns, http = _challenge(form)
+    domain, *alternative_names = names_of(form)
     return decode(
         encode(
             {
                 **{name: _read(form, name) for name in ASKED_FOR},
                 "domain": domain,
-                "san": ",".join(more),
+                "san": ",".join(alternative_names),
                 "labels": ",".join(part.strip() for part in re.split(r"[\n,]", form["labels"]) if part.strip()),
                 "dns_challenge": dns,
                 "http_challenge": http,
@@ -114,26 +115,28 @@ def params_of(form: Form, present: Certificate | None = None) -> CertificatePara
 
 
 def _read(form: Form, name: str) -> str | int:
-    """Return a field as the API takes it; what should be a number and is none stays a text, which the API refuses."""
+    """Return a field with the type that the API expects. An invalid number stays a string, which the API rejects."""
     match getattr(_NOTHING, name):
         case bool():
             return form.ticked(name)
         case int():
-            return int(form[name]) if _NUMBER.fullmatch(form[name]) else form[name] or 0
+            if _NUMBER.fullmatch(form[name]):
+                return int(form[name])
+            return form[name] or 0
         case _:
             return form[name]
 
 
 def names_of(form: Form) -> list[str]:
-    """Return all names, the main one first: people may enter them all in its field. It may be empty."""
+    """Return all domains, starting with the main domain, which may be empty. Its field may contain several."""
     return [*bare_names(form["domain"]).split(","), *filter(None, bare_names(form["san"]).split(","))]
 
 
 def form_of(one: Certificate) -> Form:
     """Return a form that is filled in with a certificate's current values."""
     kind, name = ("dns", one.dns_challenge) if one.dns_challenge else ("http", one.http_challenge)
-    asked = {name: getattr(one, name) for name in ASKED_FOR if name not in CHALLENGES}
-    texts = {name: "on" if value is True else str(value or "") for name, value in asked.items()}
+    parameters = {name: getattr(one, name) for name in ASKED_FOR if name not in CHALLENGES}
+    texts = {name: "on" if value is True else str(value or "") for name, value in parameters.items()}
     values = {
         "owner": one.owner,
         **texts,
@@ -147,13 +150,13 @@ def form_of(one: Certificate) -> Form:
 
 
 def present_form(one: Certificate, **more: str) -> Form:
-    """Return the basis (forms.py) of a form about a certificate. A renewal changes nothing in it, except in `more`."""
+    """Return the values that detect concurrent edits (see forms.py). A renewal changes none but `extra_fields`."""
     more |= {"whose_key": f"from the CSR with the key hash {key_of(one)[:16]}" if one.csr else "created by the server"}
     return Form({**form_of(one).fields, **{name: (value,) for name, value in more.items()}})
 
 
 def form_again(id: CertificateId) -> Form:
-    """Return the request form, filled in with what the last attempt was about, as far as that is known."""
+    """Return the request form, filled in with the known parameters of the last attempt."""
     attempt = next(iter(services().attempts.of(id)), {})
     try:
         request = certificate_from_json(attempt.get("request") or {})
@@ -161,12 +164,12 @@ def form_again(id: CertificateId) -> Form:
         request = Certificate()
     issuer = request.issuer or id.issuer or str(attempt.get("issuer", ""))
     request = replace(request, owner=id.owner, name=id.name, issuer=issuer, domain=request.domain or id.domain)
-    key = {"key": ("csr",), "csr": (request.csr,)} if request.csr else {"key": ("",)}
-    return Form({**form_of(request).fields, **key})
+    key_fields = {"key": ("csr",), "csr": (request.csr,)} if request.csr else {"key": ("",)}
+    return Form({**form_of(request).fields, **key_fields})
 
 
 def request_again(id: CertificateId) -> str:
-    """Return the URL of that form."""
+    """Return the URL of the request form, filled in from the last attempt."""
     return address("certificate-request", **form_again(id).fields)
 
 
@@ -177,13 +180,13 @@ def id_of(form: Mapping[str, str]) -> CertificateId:
 
 def certificate_at(viewer: Viewer, form: Form, scope: Scope) -> Certificate:
     """Return the form's certificate if the viewer has the scope for it. Raises CertificateNotFound, MissingScope."""
-    id = id_of(form.sent)
-    note(viewer, id, scope)
-    return services().certificates.find(id, viewer.read_access)
+    certificate_id = id_of(form.sent)
+    note(viewer, certificate_id, scope)
+    return services().certificates.find(certificate_id, viewer.read_access)
 
 
 def note(viewer: Viewer, id: CertificateId, scope: Scope) -> None:
-    """Note certificate and owner for the audit log, and check the scope. Raises CertificateNotFound, MissingScope."""
+    """Record certificate and owner for the audit log, and check the scope. Raises as Viewer.require_scope does."""
     request = current_request()
     request.audited = id.key
     viewer.require(scope, id.owner, id.key)
@@ -191,63 +194,71 @@ def note(viewer: Viewer, id: CertificateId, scope: Scope) -> None:
 
 
 def what_is_wrong(viewer: Viewer, error: BaseException, shown_at: Mapping[str, str]) -> dict[str, Any]:
-    """Return an error for a form: messages by field, in the order of the page, and the remedy.
+    """Return an error as the form shows it: messages by field, in the order of the page, and the remedy.
 
-    `shown_at` has the fields for parameters that have none of their own.
-    `exists` is the certificate that already exists; `again_at` is when to try again.
+    `field_aliases` maps parameters that have no field of their own to a field. In the result, `exists` is the
+    conflicting certificate, and `again_at` is the time to retry.
     """
-    shown = told(error)
-    fields = {shown_at.get(where, where): message for where, message in shown["fields"].items()}
+    formatted = told(error)
+    fields = {shown_at.get(parameter, parameter): message for parameter, message in formatted["fields"].items()}
     if isinstance(error, NameNotAllowed):
         fields = {"issuer" if error.name in services().settings.issuers else "domain": str(error)}
     order = list(LABELS)
-    known = {name: fields[name] for name in sorted(fields.keys() & LABELS, key=order.index)}
-    others = [message for name, message in fields.items() if name not in known]
-    wait = error.retry_after if isinstance(error, RateLimited | IssuerRateLimited) else None
-    return shown | {
-        "fields": known,
-        "others": [*shown["others"], *others],
+    field_messages = {name: fields[name] for name in sorted(fields.keys() & LABELS, key=order.index)}
+    other_messages = [message for name, message in fields.items() if name not in field_messages]
+    wait_seconds = error.retry_after if isinstance(error, RateLimited | IssuerRateLimited) else None
+    return formatted | {
+        "fields": field_messages,
+        "others": [*formatted["others"], *other_messages],
         "exists": existing(viewer, CertificateId.from_key(error.key)) if isinstance(error, CertificateExists) else None,
-        "again_at": services().clock.now() + timedelta(seconds=wait) if wait else None,
+        "again_at": services().clock.now() + timedelta(seconds=wait_seconds) if wait_seconds else None,
     }
 
 
 def _new_owner(owner: str, known: Collection[str]) -> Finding:
     if not owner:
         return Finding(check="owner", ok=False, detail="enter the user or team that owns the certificate")
-    if complaint := owner_complaint(owner):
-        return Finding(check="owner", ok=False, detail=f"'{owner}' {complaint}")
-    advice = f"did you mean '{meant}'?" if (meant := mistyped(owner, known)) else "check the spelling"
+    validation_error = owner_complaint(owner)
+    if validation_error:
+        return Finding(check="owner", ok=False, detail=f"'{owner}' {validation_error}")
+    suggestion = mistyped(owner, known)
+    advice = f"did you mean '{suggestion}'?" if suggestion else "check the spelling"
     return Finding(check="owner", ok=None, detail=f"'{owner}' is a new owner: {advice}")
 
 
 async def look_ahead(viewer: Viewer, form: Form, owner: str, present: Certificate | None = None) -> list[Finding]:
     """Run the preflight check on the form so far, once it has a domain and an issuer. Returns problems first."""
     if not (form["domain"] and form["issuer"]):
-        return [Finding(check="request", ok=False, detail=one.message) for one in form.complaints]
+        return [Finding(check="request", ok=False, detail=field_error.message) for field_error in form.complaints]
     try:
         form.refuse_private_keys()
         params = params_of(form, present)
     except InvalidRequest as error:
-        return [Finding(check="request", ok=False, detail=one.message) for one in error.complaints]
-    found = await services().preflight.check(viewer.acting_for(owner), params)
-    if viewer.admin and owner not in (known := services().owners.all()):
-        found.append(_new_owner(owner, known))
-    found = [replace(one, detail=in_plain_words(one.detail)) for one in found]
-    shown = [one for one in found if one.check not in _OWN_WORDS or one.ok is not True]
-    return sorted(shown, key=lambda one: (one.ok is not False, one.ok is not None))
+        return [Finding(check="request", ok=False, detail=field_error.message) for field_error in error.complaints]
+    results = await services().preflight.check(viewer.acting_for(owner), params)
+    if viewer.admin:
+        existing_owners = services().owners.all()
+        if owner not in existing_owners:
+            results.append(_new_owner(owner, existing_owners))
+    results = [replace(result, detail=in_plain_words(result.detail)) for result in results]
+    visible_results = [result for result in results if result.check not in _OWN_WORDS or result.ok is not True]
+    return sorted(visible_results, key=lambda result: (result.ok is not False, result.ok is not None))
 
 
 async def covering(viewer: Viewer, form: Form) -> list[tuple[Certificate, float]]:
-    """Return certificates that already cover the form's names, and for how many seconds, the longest first."""
+    """Return the valid certificates that cover the form's names, with their remaining seconds, longest first."""
     names = []
     for text in names_of(form):
         with suppress(InvalidRequest):  # the preflight check reports it
             names.append(parse_identifier(text))
     now = services().clock.now()
-    found = await services().certificates.covering(names, viewer.read_access)
-    left = [(one, (life.end - now).total_seconds()) for one in found if (life := life_of(one))]
-    return sorted((one for one in left if one[1] > 0), key=itemgetter(1), reverse=True)
+    certificates = await services().certificates.covering(names, viewer.read_access)
+    still_valid = []
+    for certificate in certificates:
+        validity = life_of(certificate)
+        if validity and validity.end > now:
+            still_valid.append((certificate, (validity.end - now).total_seconds()))
+    return sorted(still_valid, key=itemgetter(1), reverse=True)
 
 
 def existing(viewer: Viewer, id: CertificateId) -> Certificate | None:
@@ -267,7 +278,7 @@ def _challenge(form: Form) -> tuple[str, str]:
 
 
 def _key(form: Form, present: Certificate | None) -> Mapping[str, str]:
-    """Return the parameters of the key. A CSR is base64 of PEM; one that is kept is not changed in any way."""
+    """Return the key parameters. A CSR is base64-encoded PEM; an existing CSR is passed on unchanged."""
     match form["key"]:
         case "kept" if present is not None:
             return {"csr": present.csr, "key_type": present.key_type}
@@ -288,7 +299,7 @@ async def show_form(
     shown_at: Mapping[str, str] = CHALLENGES,
     **context: Any,
 ) -> Response:
-    """Show a form, or return `data` to programs; after an error, show it again, with messages at the fields."""
+    """Render a form, or return `data` as JSON. After an error, the form shows messages next to the fields."""
     if error is None:
         return await page_or_json(template, viewer, data, **context)
     problem = problem_response(error, current_request())
@@ -302,15 +313,15 @@ async def show_form(
 
 def fields_of(form: Form, choices: Choices, **more: Any) -> dict[str, Any]:
     """Return the context for the fields in certificate_form.html."""
-    chosen = form["challenge"]
+    selected = form["challenge"]
     groups = {
-        "DNS credentials": [(f"dns:{one}", one) for one in choices.credentials],
-        "DNS providers": [(f"dns:{one}", one) for one in choices.providers],
+        "DNS credentials": [(f"dns:{name}", name) for name in choices.credentials],
+        "DNS providers": [(f"dns:{name}", name) for name in choices.providers],
         "HTTP and TLS": [(f"http:{name}", display_name(name)) for name in choices.http],
     }
-    known = {value for options in groups.values() for value, _ in options}
-    if chosen and chosen not in known:
-        groups["Current"] = [(chosen, chosen.partition(":")[2])]
+    offered_values = {value for options in groups.values() for value, _ in options}
+    if selected and selected not in offered_values:
+        groups["Current"] = [(selected, selected.partition(":")[2])]
     return {"typed": form, "choices": choices, "challenges": groups, "labels": LABELS} | more
 
 
@@ -324,9 +335,11 @@ _UPDATE = "certificate_update.html"
 
 @form_page(routes, "certificate-request", kept=True)
 async def request_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show the form, or return the available choices to programs."""
+    """Show the form, or return the available choices as JSON."""
     choices = await _choices(viewer, form)
-    if error is None and not form["issuer"] and len(choices.issuers) > 1 and (owner := _owner(viewer, form)):
+    needs_default_issuer = error is None and not form["issuer"] and len(choices.issuers) > 1
+    owner = _owner(viewer, form) if needs_default_issuer else ""
+    if owner:  # preselect the issuer of the owner's latest certificate
         query = CatalogueQuery(traits={"owner": owner}, sort="issued", descending=True, limit=1)
         for latest in (await services().catalogue.rows(viewer.read_access, query)).rows:
             form = attrs.evolve(form, fields={**form.fields, "issuer": (latest.certificate.issuer,)})
@@ -338,8 +351,10 @@ async def request(viewer: Viewer, form: Form) -> Response:
     """Start issuing the certificate, and go to its page, which shows the progress."""
     owner = _owner(viewer, form)
     owners = services().owners
-    if owner not in owners.all() and (complaint := owner_complaint(owner)):
-        raise InvalidRequest(f"'owner' {complaint}", "owner")
+    if owner not in owners.all():
+        validation_error = owner_complaint(owner)
+        if validation_error:
+            raise InvalidRequest(f"'owner' {validation_error}", "owner")
     owners.check_new(owner, "owner")
     if _needs_dns_challenge(form):
         form = _with_only_dns_challenge(form, await _choices(viewer, form))
@@ -347,33 +362,35 @@ async def request(viewer: Viewer, form: Form) -> Response:
     params = params_of(form)
     purpose = purpose_of(form)
     try:
-        id = await services().certificates.begin_request(caller, params)
+        certificate_id = await services().certificates.begin_request(caller, params)
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
-    await services().queued_requests.dismiss(id)  # this request replaces one that was queued earlier
-    return go_to(of_certificate(id, said="requested"))
+    await services().queued_requests.dismiss(certificate_id)  # this request replaces one that was queued earlier
+    return go_to(of_certificate(certificate_id, said="requested"))
 
 
 @submitted(routes, "certificate-dismiss", "certificate.dismiss")
 async def dismiss(viewer: Viewer, form: Form) -> Response:
     """Dismiss a failed request."""
-    id = id_of(form.sent)
-    note(viewer, id, Scope.CREATE)
-    await services().removal.dismiss(id, viewer.write_access)
+    certificate_id = id_of(form.sent)
+    note(viewer, certificate_id, Scope.CREATE)
+    await services().removal.dismiss(certificate_id, viewer.write_access)
     return go_to("./", said="dismissed")
 
 
 @request_page.submitted(address="certificate-check", anywhere=True)
 async def check(viewer: Viewer, form: Form) -> Response:
-    """Show the form again with the results of the preflight check. While people type, the script uses just those."""
+    """Show the form again with the preflight results. While the user types, the page's script uses only those."""
     choices = await _choices(viewer, form)
     owner = _owner(viewer, form)
     if _needs_dns_challenge(form):
         form = _with_only_dns_challenge(form, choices)
     findings = await look_ahead(viewer, form, owner)
-    there = existing(viewer, _id(owner, form))
-    others = [] if there else await covering(viewer, form)
-    return await page(_TEMPLATE, viewer, **_context(form, choices, findings=findings, existing=there, others=others))
+    duplicate = existing(viewer, _id(owner, form))
+    overlapping = [] if duplicate else await covering(viewer, form)
+    return await page(
+        _TEMPLATE, viewer, **_context(form, choices, findings=findings, existing=duplicate, others=overlapping)
+    )
 
 
 def _needs_dns_challenge(form: Form) -> bool:
@@ -401,7 +418,7 @@ async def _choices(viewer: Viewer, form: Form) -> Choices:
 
 
 def _owner(viewer: Viewer, form: Form) -> str:
-    """Return the new certificate's owner, which only administrators can choose. Raises as Viewer.require does."""
+    """Return the new certificate's owner, which only administrators can choose. Raises like Viewer.require_scope."""
     owner = services().owners.meant_by(form.sent.get("owner", "")) or viewer.owner
     note(viewer, _id(owner, form), Scope.CREATE)
     return owner
@@ -412,13 +429,13 @@ def _id(owner: str, form: Form) -> CertificateId:
 
 
 def _context(form: Form, choices: Choices, **found: Any) -> dict[str, Any]:
-    nothing: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "findings": [],
         "existing": None,
         "others": [],
         "labels": {**LABELS, "domain": "Domains"},
     }
-    return fields_of(form, choices, **{**nothing, **found})
+    return fields_of(form, choices, **{**defaults, **found})
 
 
 @form_page(routes, "certificate-revoke")
@@ -446,24 +463,24 @@ async def delete(viewer: Viewer, form: Form) -> Response:
 
 
 async def _remove(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
-    present = certificate_at(viewer, form, Scope.DELETE)
-    check_basis(form, _shown(present))
+    certificate = certificate_at(viewer, form, Scope.DELETE)
+    check_basis(form, _shown(certificate))
     current_request().action = "certificate.revoke" if revoking else "certificate.delete"
     reason = parse_reason(form["reason"]) if revoking else None
     if revoking and reason is None:
         raise InvalidRequest("choose a reason for the revocation", "reason")
-    if form["confirm"] not in {title_of(present), (present.name or present.domain).strip()}:
-        raise InvalidRequest(f"type '{title_of(present)}' to confirm", "confirm")
-    await _revoke_host_tokens(viewer, form, present)
+    if form["confirm"] not in {title_of(certificate), (certificate.name or certificate.domain).strip()}:
+        raise InvalidRequest(f"type '{title_of(certificate)}' to confirm", "confirm")
+    await _revoke_host_tokens(viewer, form, certificate)
     await services().removal.delete(
-        present.id,
+        certificate.id,
         revoke=revoking,
         reason=reason,
-        versions={present.version},
-        caller=viewer.acting_for(present.owner),
+        versions={certificate.version},
+        caller=viewer.acting_for(certificate.owner),
         wait=False,
     )
-    return go_to("certificates", said="deleting" if revoking else f"deleted {present.key}")
+    return go_to("certificates", said="deleting" if revoking else f"deleted {certificate.key}")
 
 
 async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certificate) -> None:
@@ -472,8 +489,12 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
     if not selected:
         return
     viewer.require_manager(certificate.owner)
-    tokens = {used.token.id: used.token for found in _tokens_by_host(certificate).values() for used in found}
-    await revoke_noted([token for id, token in tokens.items() if id in selected])
+    tokens = {
+        host_token.token.id: host_token.token
+        for host_tokens in _tokens_by_host(certificate).values()
+        for host_token in host_tokens
+    }
+    await revoke_noted([token for token_id, token in tokens.items() if token_id in selected])
 
 
 def _tokens_by_host(certificate: Certificate) -> dict[str, list[HostToken]]:
@@ -482,74 +503,74 @@ def _tokens_by_host(certificate: Certificate) -> dict[str, list[HostToken]]:
 
 
 async def _page(viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool) -> Response:
-    present = certificate_at(viewer, form, Scope.DELETE)
-    tokens = _tokens_by_host(present)
+    certificate = certificate_at(viewer, form, Scope.DELETE)
+    tokens = _tokens_by_host(certificate)
     return await show_form(
         "certificate_removal.html",
         viewer,
-        certificate_to_json(present),
+        certificate_to_json(certificate),
         error,
-        typed=based_on(form, _shown(present), error),
-        present=present,
+        typed=based_on(form, _shown(certificate), error),
+        present=certificate,
         revoking=revoking,
-        hosts=services().hosts.of(present.id),
-        host_tokens=tokens if viewer.manages(present.owner) else {},
-        can_request={host for host, used in tokens.items() if can_request(used)},
+        hosts=services().hosts.of(certificate.id),
+        host_tokens=tokens if viewer.manages(certificate.owner) else {},
+        can_request={host for host, host_tokens in tokens.items() if can_request(host_tokens)},
         labels=LABELS,
     )
 
 
 def _shown(present: Certificate) -> Form:
-    """Return what people have seen before they confirm, for the form's basis: a renewed certificate is another one."""
+    """Return the baseline of a removal form. It includes the serial number, so a renewal needs a new confirmation."""
     return present_form(present, serial=present.serial)
 
 
 @form_page(routes, "certificate-update", kept=True)
 async def update_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form, filled in with the current values, or with what was typed before a session ended."""
-    present = certificate_at(viewer, form, Scope.UPDATE)
+    certificate = certificate_at(viewer, form, Scope.UPDATE)
     if error is None and "basis" not in form.fields:
-        form = form_of(present)
-    form = based_on(form, present_form(present), error)
-    context = await _update_context(viewer, form, present)
-    return await show_form(_UPDATE, viewer, certificate_to_json(present), error, **context)
+        form = form_of(certificate)
+    form = based_on(form, present_form(certificate), error)
+    context = await _update_context(viewer, form, certificate)
+    return await show_form(_UPDATE, viewer, certificate_to_json(certificate), error, **context)
 
 
 @update_page.submitted("certificate.update")
 async def update(viewer: Viewer, form: Form) -> Response:
     """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
-    present = certificate_at(viewer, form, Scope.UPDATE)
-    check_basis(form, present_form(present))
-    params = _params(form, present)
-    caller = viewer.acting_for(present.owner)
+    certificate = certificate_at(viewer, form, Scope.UPDATE)
+    check_basis(form, present_form(certificate))
+    params = _params(form, certificate)
+    caller = viewer.acting_for(certificate.owner)
     await read_names(params)
-    anew = services().certificates.made_otherwise(caller, params)
+    reissue_fields = services().certificates.made_otherwise(caller, params)
     purpose = purpose_of(form)
     try:
-        id = await services().certificates.begin_update(
-            caller, params, versions={present.version}, tell=current_request().note_change
+        certificate_id = await services().certificates.begin_update(
+            caller, params, versions={certificate.version}, tell=current_request().note_change
         )
     except ApprovalPending as pending:
-        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=present)
-    return go_to(of_certificate(id, said="changing" if anew else "changed"))
+        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
+    return go_to(of_certificate(certificate_id, said="changing" if reissue_fields else "changed"))
 
 
 @update_page.submitted(address="certificate-update-check", anywhere=True)
 async def check_update(viewer: Viewer, form: Form) -> Response:
-    """Show the form again with a preview of the update. While people type, the script uses just the preview."""
-    present = certificate_at(viewer, form, Scope.UPDATE)
-    caller = viewer.acting_for(present.owner)
-    params = _params(form, present)
-    anew = None
+    """Show the form again with a preview of the update. While the user types, the script uses only the preview."""
+    certificate = certificate_at(viewer, form, Scope.UPDATE)
+    caller = viewer.acting_for(certificate.owner)
+    params = _params(form, certificate)
+    reissue_fields = None
     await read_names(params)
-    with suppress(AcmeManagerError):  # the preflight check_update reports it
-        anew = services().certificates.made_otherwise(caller, params)
-    findings = [] if anew == [] else await look_ahead(viewer, form, present.owner, present)
-    return await page(_UPDATE, viewer, **await _update_context(viewer, form, present, anew, findings))
+    with suppress(AcmeManagerError):  # the preflight check reports it
+        reissue_fields = services().certificates.made_otherwise(caller, params)
+    findings = [] if reissue_fields == [] else await look_ahead(viewer, form, certificate.owner, certificate)
+    return await page(_UPDATE, viewer, **await _update_context(viewer, form, certificate, reissue_fields, findings))
 
 
 def _params(form: Form, present: Certificate) -> CertificateParams:
-    """Return the new parameters. What identifies the certificate stays: its name, or its issuer and domain."""
+    """Return the new parameters. The certificate keeps its identity: its name, or its issuer and domain."""
     params = params_of(form, present)
     if present.name:
         return attrs.evolve(params, name=present.name)
@@ -565,13 +586,13 @@ async def _update_context(
 ) -> dict[str, Any]:
     caller = viewer.acting_for(present.owner)
     choices = await services().request_choices.find(caller, any_owner=viewer.admin, current_issuer=present.issuer)
-    words = None if anew is None else [_WORDS.get(field, LABELS.get(field, field)).lower() for field in anew]
+    reissue_labels = None if anew is None else [_WORDS.get(field, LABELS.get(field, field)).lower() for field in anew]
     condition = (await services().catalogue.entry(present.id)).condition
     return fields_of(
         form,
         choices,
         present=present,
-        anew=words,
+        anew=reissue_labels,
         findings=findings,
         disclosed=bool(present.revoked_at) or services().certificates.disclosed(present),
         challenge_failed=condition.remedy is Remedy.DNS,

@@ -1,4 +1,4 @@
-"""`/ui/certificates`: the table of all certificates, also as CSV and as the records that the Go original returns."""
+"""`/ui/certificates`: the table of all certificates, also as CSV and in the Go implementation's JSON format."""
 
 from __future__ import annotations
 
@@ -49,58 +49,60 @@ RARE: Mapping[str, str] = {
     "reported": "Reported by a host",
     "expires": "Expires between",
 }
-"""Filters with their labels that the form does not offer; figures in the inventory link to them."""
+"""The labels of the filters that the form does not offer. The Insights page links to them."""
 
 _FILTERS = ("q", "condition", "issuer", "owner", "key_type", "challenge", "label", "expiring", *RARE)
-_SELECTED = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as operations have them
+_SELECTED = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as bulk operations name them
 _REPORTED = {"yes": True, "no": False, "": None}
-_DIGITS = 9  # of the largest number
+_DIGITS = 9
 Cell = Callable[[CatalogueEntry], Any]
 
 
 @routes.get("/certificates")
 async def certificates() -> Response:
-    """Show the table, or return the records to programs: all matches, or one page if they specify a `limit`."""
+    """Show the table, or return JSON records: all matches, or one page if the request has a `limit`."""
     viewer = await find_viewer()
     request = current_request()
     if wants_json():
         return await _records(viewer)
     try:
         query = parse_query(request.args)
-        wrong = None
+        query_error = None
     except InvalidRequest as error:
         query = parse_query(type(request.args)())
-        wrong = str(error)
-    found = await services().catalogue.rows(viewer.read_access, query)
+        query_error = str(error)
+    result = await services().catalogue.rows(viewer.read_access, query)
     filters = filters_of(request.args)
-    named = ",".join(request.args.getlist("columns"))
-    columns = chosen(named or request.cookies.get(_COOKIE, ""), viewer.sees_all)
-    named = ",".join(columns) if named else ""  # for links
-    kept = filters | {"columns": named}
+    requested_columns = ",".join(request.args.getlist("columns"))
+    columns = chosen(requested_columns or request.cookies.get(_COOKIE, ""), viewer.sees_all)
+    requested_columns = ",".join(columns) if requested_columns else ""  # for links
+    link_parameters = filters | {"columns": requested_columns}
     response = await page(
         "certificates.html",
         viewer,
-        found=found,
+        found=result,
         queued=[request for request in visible_queue(viewer) if not request.error],
         query=query,
-        wrong=wrong,
+        wrong=query_error,
         filters=filters,
-        kept=kept | {"limit": query.limit if query.limit != DEFAULT_LIMIT else None},
+        kept=link_parameters | {"limit": query.limit if query.limit != DEFAULT_LIMIT else None},
         sort=f"-{query.sort}" if query.descending else query.sort,
         columns=[COLUMNS[key] for key in columns],
         offered=offered(viewer.sees_all),
-        conditions=by_label(found.counts),
+        conditions=by_label(result.counts),
         limits=LIMITS,
         selection=selection_of(query),
         rare=RARE if viewer.sees_all else {"owner": "Owner", **RARE},
-        weak={code: one.sentence for code, one in WEAKNESSES.items()},
+        weak={code: weakness.sentence for code, weakness in WEAKNESSES.items()},
         hosts=services().reports.of,
         lookalikes=services().owners.lookalikes() if viewer.sees_all else {},
-        alike=lambda one: services().certificates.lookalikes(one, viewer.read_access),
+        alike=lambda certificate: services().certificates.lookalikes(certificate, viewer.read_access),
         may_create=viewer.may(Scope.CREATE),
     )
-    if named and "remember" in request.args:  # by whoever chose them, not by whoever follows a link
-        set_cookie(response, _COOKIE, named, _YEAR)
+    if (
+        requested_columns and "remember" in request.args
+    ):  # only for the user who chose the columns, not via a shared link
+        set_cookie(response, _COOKIE, requested_columns, _YEAR)
     return response
 
 
@@ -112,9 +114,9 @@ async def _records(viewer: Viewer) -> Response:
         certificates = services().certificates.list(viewer.read_access)
         total = len(certificates)
     else:
-        found = await services().catalogue.rows(viewer.read_access, query)
-        certificates = [one.certificate for one in found.rows]
-        total = found.total
+        result = await services().catalogue.rows(viewer.read_access, query)
+        certificates = [entry.certificate for entry in result.rows]
+        total = result.total
     response = answer_lines(original_lines(certificates, viewer))
     response.headers["X-Total-Count"] = str(total)
     return response
@@ -125,9 +127,9 @@ async def export() -> Response:
     """Return all matches as CSV, with every column."""
     viewer = await find_viewer()
     query = replace(parse_query(current_request().args), offset=0, limit=_ALL)
-    found = await services().catalogue.rows(viewer.read_access, query)
-    rows = ([one.text(entry) for one in _EXPORTED] for entry in found.rows)
-    return csv_file("certificates", [one.key for one in _EXPORTED], rows)
+    result = await services().catalogue.rows(viewer.read_access, query)
+    rows = ([column.text(entry) for column in _EXPORTED] for entry in result.rows)
+    return csv_file("certificates", [column.key for column in _EXPORTED], rows)
 
 
 def original_lines(certificates: Sequence[Certificate], viewer: Viewer) -> Iterator[Line]:
@@ -154,7 +156,8 @@ def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> Catalog
         )
     codes = {code.value: code for code in CODES}
     conditions = [text for text in args.getlist("condition") if text]
-    if unknown := [text for text in conditions if text not in codes]:
+    unknown = [text for text in conditions if text not in codes]
+    if unknown:
         raise InvalidRequest(f"'condition' must be one of {', '.join(codes)}, not '{unknown[0]}'", "condition")
     weakness = args.get("weakness", "")
     reported = args.get("reported", "")
@@ -168,7 +171,7 @@ def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> Catalog
         labels=wanted_labels(args.get("label", "").split(",")),
         expiring=_number(args, "expiring", None),
         expires=_span(args.get("expires", "")),
-        traits={name: value for name in TRAITS if (value := args.get(name, ""))},
+        traits={name: args[name] for name in TRAITS if args.get(name)},
         weakness=weakness,
         reported=_REPORTED[reported],
         sort=sort.removeprefix("-") or "condition",
@@ -180,18 +183,19 @@ def parse_query(args: MultiDict[str, str], *, most: int = LIMITS[-1]) -> Catalog
 
 def filters_of(args: MultiDict[str, str]) -> dict[str, Any]:
     """Return the filters that are set, for links that keep them."""
-    found: dict[str, Any] = {name: args.get(name, "") for name in _FILTERS if args.get(name, "")}
-    if len(conditions := [text for text in args.getlist("condition") if text]) > 1:
-        found["condition"] = conditions
-    return found
+    filters: dict[str, Any] = {name: args.get(name, "") for name in _FILTERS if args.get(name, "")}
+    conditions = [text for text in args.getlist("condition") if text]
+    if len(conditions) > 1:
+        filters["condition"] = conditions
+    return filters
 
 
 def selection_of(query: CatalogueQuery) -> Mapping[str, Sequence[str]] | None:
     """Return a query as the selector of a bulk operation, or None if the query is empty or cannot be expressed."""
-    unsaid = (query.q, query.conditions, query.traits.keys() - _SELECTED.keys(), query.weakness)
-    if any(unsaid) or (query.expiring, query.expires, query.reported) != (None, None, None):
+    unsupported_filters = (query.q, query.conditions, query.traits.keys() - _SELECTED.keys(), query.weakness)
+    if any(unsupported_filters) or (query.expiring, query.expires, query.reported) != (None, None, None):
         return None
-    fields = {_SELECTED[name]: [quoted(one) if name == "owner" else one] for name, one in query.traits.items()}
+    fields = {_SELECTED[name]: [quoted(value) if name == "owner" else value] for name, value in query.traits.items()}
     if query.labels:
         fields["labels"] = [name if value is None else f"{name}={value}" for name, value in query.labels]
     return fields or None
@@ -202,7 +206,7 @@ def _span(text: str) -> tuple[float, float] | None:
     if not text:
         return None
     try:
-        first, last = (datetime.fromisoformat(one).timestamp() for one in text.split("/"))
+        first, last = (datetime.fromisoformat(timestamp).timestamp() for timestamp in text.split("/"))
     except (ValueError, OverflowError):
         raise InvalidRequest(
             "'expires' must be a time range, such as 2026-12-24T00:00:00Z/2026-12-31T00:00:00Z", "expires"
@@ -220,14 +224,18 @@ def _number(args: MultiDict[str, str], name: str, otherwise: int | None) -> int 
 
 
 class Column(msgspec.Struct, frozen=True, kw_only=True):
-    """One column. `sort` is a name in SORT_KEYS (catalogue/row.py); empty: not sortable. `text` is for exports."""
+    """A column of the certificate table.
+
+    `sort` is a name in SORT_KEYS (catalogue/row.py), or empty if the column is not sortable. `text` returns the value
+    for exports.
+    """
 
     key: str
     label: str
     text: Cell
     sort: str = ""
     chosen: bool = False  # shown by default
-    everybody: bool = True  # False: not offered to owners, for whom it is always the same
+    everybody: bool = True  # False hides the column from single owners, for whom it never varies
 
 
 def _of(field: str) -> Cell:
@@ -236,26 +244,26 @@ def _of(field: str) -> Cell:
 
 
 def _instant(field: str) -> Cell:
-    def text(entry: CatalogueEntry) -> str:
+    def format_timestamp_cell(entry: CatalogueEntry) -> str:
         value = getattr(entry.certificate, field)
-        at = moment(value)
-        return rfc3339(at) if at is not None else str(value or "")
+        timestamp = moment(value)
+        return rfc3339(timestamp) if timestamp is not None else str(value or "")
 
-    return text
+    return format_timestamp_cell
 
 
-_LABELS = {one.name: one.label for one in FIELDS}
+_LABELS = {field.name: field.label for field in FIELDS}
 
 
 def _field(name: str, text: Cell | None = None, *, chosen: bool = False, everybody: bool = True) -> Column:
-    shown = text or _of(name)
-    return Column(key=name, label=_LABELS[name], text=shown, sort=name, chosen=chosen, everybody=everybody)
+    get_value = text or _of(name)
+    return Column(key=name, label=_LABELS[name], text=get_value, sort=name, chosen=chosen, everybody=everybody)
 
 
 COLUMNS: Mapping[str, Column] = {
-    one.key: one
-    for one in (
-        Column(key="condition", label="Status", text=lambda one: one.condition.code, sort="condition", chosen=True),
+    column.key: column
+    for column in (
+        Column(key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition", chosen=True),
         _field("domain", chosen=True),
         _field("name"),
         _field("san"),
@@ -265,13 +273,13 @@ COLUMNS: Mapping[str, Column] = {
         Column(
             key="due",
             label="Next renewal",
-            text=lambda one: rfc3339(one.plan.due) if one.plan else "",
+            text=lambda entry: rfc3339(entry.plan.due) if entry.plan else "",
             sort="due",
             chosen=True,
         ),
         _field("labels", chosen=True),
-        Column(key="challenge", label="Challenge", text=lambda one: one.challenge, sort="challenge"),
-        _field("key_type", lambda one: one.key_type),
+        Column(key="challenge", label="Challenge", text=lambda entry: entry.challenge, sort="challenge"),
+        _field("key_type", lambda entry: entry.key_type),
         _field("encryption"),
         _field("profile"),
         _field("serial"),
@@ -282,28 +290,32 @@ COLUMNS: Mapping[str, Column] = {
         _field("renewal_count"),
         Column(key="issued", label="Issued", text=_instant("issued_at"), sort="issued"),
         _field("updated_at", _instant("updated_at")),
-        Column(key="hosts", label="Hosts", text=lambda one: len(services().reports.of(one.id))),
+        Column(key="hosts", label="Hosts", text=lambda entry: len(services().reports.of(entry.id))),
         _field("acme_client"),
-        *(_field(one.name) for one in FURTHER),
+        *(_field(field.name) for field in FURTHER),
     )
 }
 
 _MORE = (
-    Column(key="reason", label="Reason for the next renewal", text=lambda one: one.plan.reason if one.plan else ""),
-    Column(key="sentence", label="Status details", text=lambda one: one.condition.sentence),
+    Column(
+        key="reason", label="Reason for the next renewal", text=lambda entry: entry.plan.reason if entry.plan else ""
+    ),
+    Column(key="sentence", label="Status details", text=lambda entry: entry.condition.sentence),
     _field("fingerprint"),
-    _field("issued_by", lambda one: one.certificate.actual_issuer),
+    _field("issued_by", lambda entry: entry.certificate.actual_issuer),
 )
 _EXPORTED = (*COLUMNS.values(), *_MORE)
 
 
 def offered(everybody: bool) -> Sequence[Column]:
-    """Return the columns to choose from, for the certificates of one owner or (`everybody`) of all."""
-    return [one for one in COLUMNS.values() if everybody or one.everybody]
+    """Return the columns that a viewer can choose from."""
+    return [column for column in COLUMNS.values() if everybody or column.everybody]
 
 
 def chosen(text: str, everybody: bool) -> Sequence[str]:
-    """Return the known columns in a comma-separated list, in our order; the default ones if there are none."""
-    wanted = set(text.split(","))
-    there = offered(everybody)
-    return [one.key for one in there if one.key in wanted] or [one.key for one in there if one.chosen]
+    """Return the valid columns in a comma-separated list, in table order, or else the default columns."""
+    requested = set(text.split(","))
+    available = offered(everybody)
+    return [column.key for column in available if column.key in requested] or [
+        column.key for column in available if column.chosen
+    ]

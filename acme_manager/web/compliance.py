@@ -1,4 +1,4 @@
-"""`/ui/readiness`: a report for those who ask for proof, to print, as CSV, and as CycloneDX 1.6."""
+"""`/ui/readiness`: the compliance report, as a printable page, as CSV and as CycloneDX 1.6."""
 
 from __future__ import annotations
 
@@ -33,22 +33,24 @@ _BITS = {
     "ECDSA-521": 256,
     "Ed25519": 128,
 }
-"""How strong keys are (NIST SP 800-57 part 1, table 2, and SP 800-56B, appendix D)."""
+"""The security strength of each key type (NIST SP 800-57 part 1, table 2, and SP 800-56B, appendix D)."""
 
 
 @routes.get("/readiness")
 async def readiness() -> Response:
     """Show the report."""
     viewer = await find_overseer()
-    found = await services().witness.report()
-    elsewhere = {VERDICTS[Verdict(name)][1]: number for name, number in found.elsewhere.items()}
-    losing = found.losing(services().settings.issuers)
-    return await page("readiness.html", viewer, found=found, elsewhere=elsewhere, losing=losing, looks_back=LOOKS_BACK)
+    report = await services().witness.report()
+    discovered_counts = {VERDICTS[Verdict(name)][1]: number for name, number in report.elsewhere.items()}
+    losing = report.losing(services().settings.issuers)
+    return await page(
+        "readiness.html", viewer, found=report, elsewhere=discovered_counts, losing=losing, looks_back=LOOKS_BACK
+    )
 
 
 @routes.get("/readiness-csv")
 async def as_csv() -> Response:
-    """Return its figures as CSV, one per line: what is counted, the value, and the number."""
+    """Return the report's figures as CSV, with the category, value and count on each line."""
     await find_overseer()
     return csv_file("readiness", ("what", "value", "number"), (await services().witness.report()).figures)
 
@@ -57,22 +59,22 @@ async def as_csv() -> Response:
 async def as_cyclonedx() -> Response:
     """Return all certificates and algorithms as a cryptographic inventory (CycloneDX 1.6)."""
     await find_overseer()
-    found = await services().witness.report()
-    properties = [_property(f"{what}: {value}", number) for what, value, number in found.figures]
+    report = await services().witness.report()
+    properties = [_property(f"{category}: {value}", number) for category, value, number in report.figures]
     document = {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
-        "serialNumber": f"urn:uuid:{uuid5(NAMESPACE_OID, f'{found.at} {found.audit.digest} {found.total}')}",
+        "serialNumber": f"urn:uuid:{uuid5(NAMESPACE_OID, f'{report.at} {report.audit.digest} {report.total}')}",
         "version": 1,
         "metadata": {
-            "timestamp": rfc3339(found.at),
+            "timestamp": rfc3339(report.at),
             "tools": {"components": [{"type": "application", "name": "acme-manager", "version": __version__}]},
             "properties": properties,
         },
     }
-    before = msgspec.json.encode(document)[:-1] + b',"components":'
-    response = answer_list(_components(found), before, b"}")
+    json_prefix = msgspec.json.encode(document)[:-1] + b',"components":'
+    response = answer_list(_components(report), json_prefix, b"}")
     response.headers["Content-Disposition"] = 'attachment; filename="readiness.cdx.json"'
     return response
 
@@ -86,7 +88,7 @@ def _components(found: Evidence) -> Iterator[Mapping[str, Any]]:
                 levels["classicalSecurityLevel"] = _BITS[name]
             crypto = {"assetType": "algorithm", "algorithmProperties": {"primitive": "signature", **levels}}
             yield {"type": _ASSET, "bom-ref": f"{kind} {name}", "name": name, "cryptoProperties": crypto}
-    for one, leaf in found.certificates:
+    for certificate, leaf in found.certificates:
         facts = {
             "subjectName": leaf.subject,
             "issuerName": leaf.issuer,
@@ -97,13 +99,13 @@ def _components(found: Evidence) -> Iterator[Mapping[str, Any]]:
         }
         yield {
             "type": _ASSET,
-            "bom-ref": f"certificate {one.key}",
-            "name": one.domain,
+            "bom-ref": f"certificate {certificate.key}",
+            "name": certificate.domain,
             "cryptoProperties": {"assetType": "certificate", "certificateProperties": facts},
             "properties": [
                 _property("key", leaf.key),
                 _property("purposes", leaf.purposes),
-                _property("owner", one.owner),
+                _property("owner", certificate.owner),
             ],
         }
     yield from map(_discovered_component, found.discovered)

@@ -1,4 +1,4 @@
-"""`/ui/findings`: certificates that were seen anywhere, what they are to this server, and what to do about them."""
+"""`/ui/findings`: the Discovery pages, which list, import, ignore and take over discovered certificates."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ VERDICTS = {
 
 
 def state_of(certificate: SeenCertificate) -> tuple[Tone, str]:
-    """Return the tone and label of a discovered certificate. Managed and replaced certificates share one verdict."""
+    """Return a discovered certificate's severity and label. Managed and replaced certificates share one verdict."""
     if certificate.verdict is not Verdict.OURS:
         return VERDICTS[certificate.verdict]
     return (Tone.QUIET, "Replaced") if certificate.replaced else (Tone.GOOD, "Managed")
@@ -54,19 +54,19 @@ def state_of(certificate: SeenCertificate) -> tuple[Tone, str]:
 
 @routes.get("/findings")
 async def findings() -> Response:
-    """Show a part of them, or return all matches to programs."""
+    """Show one page of discovered certificates, or return all matches as JSON."""
     viewer = await find_viewer()
     args = current_request().args
-    found = await _matching(viewer)
-    counts = Counter([one.verdict for one in found])
-    shown = _in_state(found)
-    now = partial(services().sightings.current, access=viewer.read_access)
+    matches = await _matching(viewer)
+    counts = Counter([certificate.verdict for certificate in matches])
+    selected = _in_state(matches)
+    with_current_state = partial(services().sightings.current, access=viewer.read_access)
     if wants_json():
-        return answer_list(map(now, shown))
+        return answer_list(map(with_current_state, selected))
     return await page(
         "findings.html",
         viewer,
-        **part_of(shown, now),
+        **part_of(selected, with_current_state),
         counts=counts,
         verdicts=VERDICTS,
         state_of=state_of,
@@ -95,12 +95,16 @@ async def _matching(viewer: Viewer) -> Sequence[SeenCertificate]:
     args = current_request().args
     words = words_in(args.get("q", ""))
     weakness = args.get("weakness", "")
-    found = await services().sightings.find(viewer.read_access)
+    certificates = await services().sightings.find(viewer.read_access)
     if words:
-        found = [certificate async for certificate in Gently(found) if fits(words, _haystack(certificate))]
+        certificates = [
+            certificate async for certificate in Gently(certificates) if fits(words, _haystack(certificate))
+        ]
     if weakness:
-        found = [certificate async for certificate in Gently(found) if weakness in weaknesses_of(certificate)]
-    return found
+        certificates = [
+            certificate async for certificate in Gently(certificates) if weakness in weaknesses_of(certificate)
+        ]
+    return certificates
 
 
 def _in_state(certificates: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
@@ -119,76 +123,81 @@ def _csv_row(certificate: SeenCertificate) -> tuple[str, ...]:
         facts.serial,
         rfc3339(datetime.fromtimestamp(facts.begins, UTC)),
         rfc3339(datetime.fromtimestamp(facts.ends, UTC)),
-        " ".join(sighting.place or sighting.file for sighting in certificate.seen),
+        " ".join(location.place or location.file for location in certificate.seen),
     )
 
 
 def _haystack(one: SeenCertificate) -> str:
-    places = (f"{it.place} {it.file} {it.program} {it.by}" for it in one.seen)
+    places = (f"{location.place} {location.file} {location.program} {location.by}" for location in one.seen)
     keys = (one.about.encryption, key_type_for(one.about.encryption))
     return searchable(" ".join((one.about.names, one.about.issuer, one.about.serial, *keys, *places)))
 
 
 def take_over(viewer: Viewer, one: SeenCertificate) -> str:
-    """Return the address of a request for the same certificate; empty if there is nothing to take over."""
+    """Return the URL of the request form for the same names; empty if there is nothing to take over."""
     if one.ours or not viewer.may(Scope.CREATE):
         return ""
-    (main, *others), hosts = one.names, sorted(one.seen, key=lambda it: not it.file)  # whose agent has seen it
-    owner = next((it.owner for it in hosts if it.owner), "") if viewer.admin else viewer.owner
+    domain, *alternative_names = one.names
+    locations = sorted(one.seen, key=lambda location: not location.file)  # files, which agents report, come first
+    owner = next((location.owner for location in locations if location.owner), "") if viewer.admin else viewer.owner
     key_type = key_type_for(one.about.encryption).upper()
-    return address("certificate-request", owner=owner, domain=main, san="\n".join(others), key_type=key_type)
+    san = "\n".join(alternative_names)
+    return address("certificate-request", owner=owner, domain=domain, san=san, key_type=key_type)
 
 
 @form_page(routes, "finding")
 async def finding(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show where a certificate was seen, and what can be done about it."""
     viewer.require_login()
-    one = await services().sightings.get(viewer.read_access, form["id"])
-    (main, *others), issuers = one.names, list(services().settings.issuers)
+    discovered = await services().sightings.get(viewer.read_access, form["id"])
+    domain, *alternative_names = discovered.names
+    issuers = list(services().settings.issuers)
     issuer = issuers[0] if len(issuers) == 1 else _ISSUER
-    key_type = key_type_for(one.about.encryption)
-    wanted = Certificate(domain=main, issuer=issuer, san=",".join(others), key_type=key_type)
+    key_type = key_type_for(discovered.about.encryption)
+    replacement = Certificate(domain=domain, issuer=issuer, san=",".join(alternative_names), key_type=key_type)
     return await page(
         "finding.html",
         viewer,
         failure=error,
-        one=one,
-        verdict=state_of(one),
-        ours=CertificateId.from_key(one.ours) if one.ours else None,
-        take_over=take_over(viewer, one),
-        entry=entry_lines(entry_of(wanted)) if any(it.file for it in one.seen) else "",
+        one=discovered,
+        verdict=state_of(discovered),
+        ours=CertificateId.from_key(discovered.ours) if discovered.ours else None,
+        take_over=take_over(viewer, discovered),
+        entry=entry_lines(entry_of(replacement)) if any(location.file for location in discovered.seen) else "",
         typed=form,
         until=form["until"] or f"{services().clock.now() + _YEAR:%Y-%m-%d}",
-        may_leave=viewer.may(Scope.UPDATE) and viewer.session and not (one.ours or one.partly or one.protected_by),
+        may_leave=viewer.may(Scope.UPDATE)
+        and viewer.session
+        and not (discovered.ours or discovered.partly or discovered.protected_by),
     )
 
 
 @finding.submitted("finding.leave")
 async def leave(viewer: Viewer, form: Form) -> Response:
-    """Note that a certificate is known."""
+    """Mark a discovered certificate as ignored until a date."""
     is_member = viewer.auditor and viewer.owner  # sees everything, but acts only for the owner
     access = Access(viewer.owner, viewer.names) if is_member else viewer.read_access
-    one = await services().sightings.get(access, form["id"])
+    discovered = await services().sightings.get(access, form["id"])
     request = current_request()
     until = moment(form["until"], UTC)
-    request.audited = one.about.names
-    viewer.require(Scope.UPDATE, viewer.owner, one.about.names)
+    request.audited = discovered.about.names
+    viewer.require(Scope.UPDATE, viewer.owner, discovered.about.names)
     request.note_change(f"{form['why']}, until {form['until']}")
-    await services().sightings.leave(one, form["why"], request.who, int(until.timestamp()) if until else 0)
+    await services().sightings.leave(discovered, form["why"], request.who, int(until.timestamp()) if until else 0)
     return go_to("findings", said="left-alone")
 
 
 @form_page(routes, "findings-add")
 async def add_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show the form that takes files."""
+    """Show the form that imports certificate files."""
     viewer.require_login()
     return await page("findings_add.html", viewer, failure=error, typed=form)
 
 
 @add_page.submitted("finding.add")
 async def add(viewer: Viewer, form: Form) -> Response:
-    """Take what people have in files."""
+    """Import the certificates in the submitted text as discovered certificates."""
     viewer.require(Scope.REPORT, viewer.owner, "")
-    found = findings_in(PkiFile(form["text"].encode(), decrypt=False), services().clock.now())
-    await services().sightings.take(viewer.owner, found, reporter=WEB_UI)
+    discovered = findings_in(PkiFile(form["text"].encode(), decrypt=False), services().clock.now())
+    await services().sightings.take(viewer.owner, discovered, reporter=WEB_UI)
     return go_to("findings", said="found")

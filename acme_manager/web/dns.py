@@ -1,4 +1,4 @@
-"""`/ui/dns`: providers, credentials and plugins for dns-01, problems with them, and a trial with a real record."""
+"""`/ui/dns`: the providers, credentials and plugins for dns-01, their problems, and a test with a real record."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ from acme_manager.web.viewer import Viewer, find_viewer
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
 
-_TROUBLES = 8  # problems to show
+_TROUBLES = 8
 Facts = dict[str, Any]
 
-_PATIENCE = 90.0  # seconds
+_PATIENCE = 90.0
 _GAP = "…"
 _name = attrgetter("name")
 
@@ -53,52 +53,58 @@ async def dns() -> Response:
 
 
 async def _page(viewer: Viewer) -> Response:
-    known = services()
-    q = current_request().args.get("q", "")
-    config = known.settings.config
-    solvers = known.request_choices.dns
+    app_services = services()
+    query = current_request().args.get("q", "")
+    config = app_services.settings.config
+    solvers = app_services.request_choices.dns
     infos = sorted(solvers.providers(), key=_name)
-    providers = [_provider(one, config.environ, viewer) for one in infos if one.tier is not Tier.OWN]
-    sources = {one["name"]: one["source"] for one in providers}
-    sources |= {one.name: "plugin" for one in config.common.plugins if one.type == DNS}
-    sets = sorted(config.dns_credentials.values(), key=_name)
-    usable = issuers_of(viewer.token)
-    overview = await known.catalogue.overview(viewer.read_access)
-    troubles = [one for one in grouped(overview) if one.condition.remedy is Remedy.DNS]
+    providers = [_provider(info, config.environ, viewer) for info in infos if info.tier is not Tier.OWN]
+    sources = {provider["name"]: provider["source"] for provider in providers}
+    sources |= {plugin.name: "plugin" for plugin in config.common.plugins if plugin.type == DNS}
+    credential_sets = sorted(config.dns_credentials.values(), key=_name)
+    is_usable_issuer = issuers_of(viewer.token)
+    overview = await app_services.catalogue.overview(viewer.read_access)
+    problem_groups = [group for group in grouped(overview) if group.condition.remedy is Remedy.DNS]
     data: dict[str, Any] = {
-        "troubles": [_trouble(one) for one in troubles[:_TROUBLES]],
+        "troubles": [_trouble(group) for group in problem_groups[:_TROUBLES]],
         "issuers": [
-            _default(solvers, config, sources, one, viewer)
-            for one in sorted(config.issuers.values(), key=_name)
-            if usable(one.name)
+            _default(solvers, config, sources, issuer, viewer)
+            for issuer in sorted(config.issuers.values(), key=_name)
+            if is_usable_issuer(issuer.name)
         ],
         "credentials": [
-            _credentials(one, viewer) for one in sets if viewer.sees_all or solvers.allows(one, viewer.owner)
+            _credentials(credentials, viewer)
+            for credentials in credential_sets
+            if viewer.sees_all or solvers.allows(credentials, viewer.owner)
         ],
-        "plugins": [_plugin(one, viewer) for one in known.plugins.all() if viewer.oversees or one.plugin.type == DNS],
-        "known": [one for one in providers if _fits(one, q)],
+        "plugins": [
+            _plugin(status, viewer)
+            for status in app_services.plugins.all()
+            if viewer.oversees or status.plugin.type == DNS
+        ],
+        "known": [provider for provider in providers if _fits(provider, query)],
     }
     if viewer.oversees:
         lookup = Lookup(config.dns)
-        others = Lookup(attrs.evolve(config.dns, zones={}))
+        default_lookup = Lookup(attrs.evolve(config.dns, zones={}))
         data |= {
-            "zones": [*(_zone(name, lookup) for name in sorted(config.dns.zones)), _zone("", others)],
+            "zones": [*(_zone(name, lookup) for name in sorted(config.dns.zones)), _zone("", default_lookup)],
             "changes": changes_of(solvers),
-            "node": known.instance_id,
-            "leads": known.cluster.leads(),
+            "node": app_services.instance_id,
+            "leads": app_services.cluster.leads(),
         }
-    ready = [one for one in providers if one["ready"]]
-    tried = [*data["credentials"], *data["plugins"], *ready] if viewer.oversees else []
+    ready = [provider for provider in providers if provider["ready"]]
+    testable = [*data["credentials"], *data["plugins"], *ready] if viewer.oversees else []
     return await page_or_json(
         "dns.html",
         viewer,
         data,
         found=data,
-        troubles=troubles[:_TROUBLES],
+        troubles=problem_groups[:_TROUBLES],
         ready=ready,
-        all=sum(1 for one in infos if one.tier is not Tier.OWN and not one.same_as),
-        tried=[one["name"] for one in tried],
-        writer=lambda case: split_method(effective_challenge(case.about, known.issuers)[0])[1],
+        all=sum(1 for info in infos if info.tier is not Tier.OWN and not info.same_as),
+        tried=[entry["name"] for entry in testable],
+        writer=lambda case: split_method(effective_challenge(case.about, app_services.issuers)[0])[1],
         credentials_for=credentials_for,
     )
 
@@ -121,32 +127,32 @@ def _fits(provider: dict[str, Any], q: str) -> bool:
     return all(word in text.casefold() for word in q.casefold().split())
 
 
-# Of credentials and plugins, only administrators see variables: their names and where the values are stored, never the
-# values.
+# Only administrators and auditors see the variables of credentials and plugins: their names and where the values are
+# stored, never the values.
 
 
 def _credentials(one: DnsCredentials, viewer: Viewer) -> Facts:
-    """Return a set. `variables` says where the value of each is stored."""
-    shown: Facts = {"name": one.name, "provider": one.provider, "zones": one.zones}
+    """Describe a set of credentials. `variables` maps each name to the location of its value."""
+    summary: Facts = {"name": one.name, "provider": one.provider, "zones": one.zones}
     if viewer.oversees:
-        places = dict.fromkeys(one.env, "config.yml") | {name: str(source) for name, source in one.env_from.items()}
-        shown |= {"owners": one.owners, "variables": places, "vault": one.vault}
-    return shown
+        locations = dict.fromkeys(one.env, "config.yml") | {name: str(source) for name, source in one.env_from.items()}
+        summary |= {"owners": one.owners, "variables": locations, "vault": one.vault}
+    return summary
 
 
 def _provider(one: ProviderInfo, environ: Mapping[str, str], viewer: Viewer) -> Facts:
-    """Return a built-in provider. It is `ready` if it has variables that may let it in."""
-    found = one.found_in(environ)
-    shown: Facts = {
+    """Describe a built-in provider. It is `ready` if a variable that can authenticate it is set."""
+    set_variables = one.found_in(environ)
+    summary: Facts = {
         "name": one.name,
         "summary": one.summary,
         "level": one.tier.value,
         "source": one.source,
         "same_as": one.same_as,
         "extra": one.extra,
-        "ready": any(map(lets_in, found)),
+        "ready": any(map(lets_in, set_variables)),
     }
-    return shown | ({"variables": one.own, "set": found} if viewer.oversees else {})
+    return summary | ({"variables": one.own, "set": set_variables} if viewer.oversees else {})
 
 
 def _default(
@@ -154,41 +160,45 @@ def _default(
 ) -> Facts:
     """Return the default challenge of an issuer."""
     method, name = split_method(issuer.dns_challenge)
-    shown: Facts = {
+    summary: Facts = {
         "name": issuer.name,
         "dns_challenge": issuer.dns_challenge,
         "http_challenge": display_name(issuer.http_challenge),
     }
-    by_zone = [one for one in config.dns_credentials.values() if one.provider == name and one.zones]
+    zone_credentials = [
+        credentials
+        for credentials in config.dns_credentials.values()
+        if credentials.provider == name and credentials.zones
+    ]
     error = ""
     if not issuer.dns_challenge:
-        by = ""
+        source = ""
     elif not name:
-        by = "persistent records"
+        source = "persistent records"
     elif name == AUTO:
-        by = "credentials of the zone"
+        source = "credentials of the zone"
     elif name in config.dns_credentials:
-        by = "credentials"
-    elif by_zone:
-        by = "credentials of the zone, or variables of the server"
+        source = "credentials"
+    elif zone_credentials:
+        source = "credentials of the zone, or variables of the server"
     else:
-        by = sources.get(name, "")
+        source = sources.get(name, "")
         try:
             solvers.provider(name)
-        except AcmeManagerError as failure:  # the server's variables don't do
+        except AcmeManagerError as failure:  # the server's variables are missing or invalid
             error = str(failure)
-    shown |= {"method": method if issuer.dns_challenge else "", "by": by, "usable": not error}
-    return shown | ({"error": error} if viewer.oversees else {})
+    summary |= {"method": method if issuer.dns_challenge else "", "by": source, "usable": not error}
+    return summary | ({"error": error} if viewer.oversees else {})
 
 
 def _plugin(one: PluginFacts, viewer: Viewer) -> Facts:
     """Return a configured plugin; owners only see DNS plugins, which they can use by name."""
     plugin = one.plugin
-    said = one.description
+    description = one.description
     run = one.last_run
-    shown: Facts = {"name": plugin.name, "type": plugin.type, "summary": said.summary if said else ""}
+    summary: Facts = {"name": plugin.name, "type": plugin.type, "summary": description.summary if description else ""}
     if viewer.oversees:
-        shown |= {
+        summary |= {
             "path": str(plugin.path),
             "checksum": plugin.checksum,
             "verified": bool(plugin.checksum),
@@ -196,22 +206,22 @@ def _plugin(one: PluginFacts, viewer: Viewer) -> Facts:
             "user": plugin.user,
             "limits": plugin.limits,
             "variables": sorted(plugin.env),
-            "missing": sorted(set(said.required).difference(plugin.env)) if said else [],
-            "optional": said.optional if said else (),
+            "missing": sorted(set(description.required).difference(plugin.env)) if description else [],
+            "optional": description.optional if description else (),
             "last_run": msgspec.structs.asdict(run) if run else None,
         }
-    return shown
+    return summary
 
 
 def _zone(name: str, lookup: Lookup) -> Facts:
     """Return the propagation checks of a zone; without a name, those of all other zones."""
     rules = lookup.rules(name)
-    asked = [("authoritative", rules.ask_authoritative), ("resolvers", rules.ask_resolvers)]
+    server_kinds = [("authoritative", rules.ask_authoritative), ("resolvers", rules.ask_resolvers)]
     return {
         "zone": name,
-        "must_show": [] if rules.wait else [who for who, whether in asked if whether],
-        "servers": [str(one) for one in rules.servers],
-        "resolvers": [str(one) for one in rules.resolvers],
+        "must_show": [] if rules.wait else [kind for kind, is_queried in server_kinds if is_queried],
+        "servers": [str(server) for server in rules.servers],
+        "resolvers": [str(resolver) for resolver in rules.resolvers],
         "wait": rules.wait,
         "timeout": rules.timeout,
         "interval": rules.interval,
@@ -220,14 +230,14 @@ def _zone(name: str, lookup: Lookup) -> Facts:
 
 def changes_of(solvers: DnsSolvers) -> list[Facts]:
     """Return how many records each provider has written and removed since this node started, by provider."""
-    counted: dict[str, dict[str, int]] = defaultdict(lambda: dict.fromkeys(_CHANGES.values(), 0) | {"left_behind": 0})
+    counts: dict[str, dict[str, int]] = defaultdict(lambda: dict.fromkeys(_CHANGES.values(), 0) | {"left_behind": 0})
     for family in (*solvers.metrics.changes.collect(), *solvers.metrics.left_behind.collect()):
         for sample in family.samples:
             if sample.name.endswith("_total"):
                 labels = sample.labels
                 kind = _CHANGES.get((labels.get("action", ""), labels.get("outcome", "")), "left_behind")
-                counted[labels["provider"]][kind] += int(sample.value)
-    return [{"provider": name, **figures} for name, figures in sorted(counted.items())]
+                counts[labels["provider"]][kind] += int(sample.value)
+    return [{"provider": name, **figures} for name, figures in sorted(counts.items())]
 
 
 _CHANGES = {
@@ -239,10 +249,12 @@ _CHANGES = {
 
 
 def credentials_for(zone: str, provider: str) -> str:
-    """Return lines for `config.yml` that give a zone credentials of its own; empty if the challenge names others."""
+    """Return `config.yml` lines with credentials for a zone; empty if `provider` names a set of credentials."""
     if provider in services().settings.config.dns_credentials:
         return ""
-    info = next((one for one in services().request_choices.dns.providers() if one.name == provider), None)
+    info = next(
+        (candidate for candidate in services().request_choices.dns.providers() if candidate.name == provider), None
+    )
     variables = filter(lets_in, info.own) if info else ()
     entry = {"provider": provider if info else _GAP, "zones": [zone], "env": dict.fromkeys(variables, _GAP)}
     return yaml.safe_dump({"dns_credentials": {zone: entry}}, sort_keys=False, allow_unicode=True)
@@ -250,8 +262,8 @@ def credentials_for(zone: str, provider: str) -> str:
 
 @submitted(routes, "dns-test", "dns.test", admin=True)
 async def test(viewer: Viewer, form: Form) -> Response:
-    """Write a record for a domain, see it, and remove it; show each step, and what went wrong."""
-    known = services()
+    """Write a test record for a domain, wait until it is visible, and remove it. Show each step and any error."""
+    app_services = services()
     steps = list[str]()
     error = ""
     _, provider = split_method(form["provider"])
@@ -259,12 +271,12 @@ async def test(viewer: Viewer, form: Form) -> Response:
     current_request().audited = f"{provider}:{domain}"
     if not provider:
         raise InvalidRequest("select the DNS provider to test", "provider")
-    sets = known.settings.config.dns_credentials
-    allowed = sets[provider].owners[:1] if provider in sets else ()
+    credential_sets = app_services.settings.config.dns_credentials
+    default_owners = credential_sets[provider].owners[:1] if provider in credential_sets else ()
     try:
         with trio.fail_after(_PATIENCE):
-            owner = form.sent.get("owner", "") or "".join(allowed)
-            await try_record(known.request_choices.dns, provider, domain, steps.append, owner)
+            owner = form.sent.get("owner", "") or "".join(default_owners)
+            await try_record(app_services.request_choices.dns, provider, domain, steps.append, owner)
     except trio.TooSlowError:
         error = (
             f"The test timed out after {_PATIENCE:g} seconds, and the test record is being removed."

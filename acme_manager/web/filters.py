@@ -1,6 +1,6 @@
-"""Formatting of times, durations, sizes and URLs in templates.
+"""The Jinja filters and labels that format times, durations, sizes and states.
 
-Times are `<time>` elements in UTC, which the script converts to the reader's time zone.
+Times are `<time>` elements in UTC, which the page's script converts to the browser's time zone.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from acme_manager.domain.times import from_milliseconds, parse_time, rfc3339, sp
 from acme_manager.domain.titles import address, identity, of_certificate, subtitle_of, title_of, with_blanks
 from acme_manager.errors import InvalidRequest
 
-_NAME = re.compile(r"\S*[.:/]\S")  # or an address, at the beginning
+_NAME = re.compile(r"\S*[.:/]\S")
 
 CONDITIONS: Mapping[Code, tuple[Tone, str]] = {
     Code.EXPIRED: (Tone.BAD, "Expired"),
@@ -48,7 +48,7 @@ CONDITIONS: Mapping[Code, tuple[Tone, str]] = {
     Code.UNSEEN: (Tone.QUIET, "Not verified"),
     Code.FINE: (Tone.GOOD, "Deployed"),
 }
-"""The label of each condition, and its tone where many certificates are counted together."""
+"""The label of each condition, and its severity in summaries of many certificates."""
 
 USES: Mapping[HostUse, str] = {
     **dict.fromkeys((HostUse.REFUSED, HostUse.OLD_SERVED, HostUse.NOT_INSTALLED), "Outdated on host"),
@@ -59,7 +59,7 @@ USES: Mapping[HostUse, str] = {
     HostUse.GONE: "Deleted",
     HostUse.CURRENT: "Deployed",
 }
-"""The label of what a host does with a certificate: that of the certificate, if all hosts do the same."""
+"""The label of a certificate's state on one host. It matches the certificate's label if all hosts agree."""
 
 
 STATES: Mapping[OperationState, tuple[Tone, str]] = {
@@ -106,12 +106,13 @@ REASONS: Mapping[Reason, tuple[str, str]] = {
 
 
 def by_label(counts: Mapping[Code, int]) -> Sequence[tuple[Sequence[Code], Tone, str, int]]:
-    """Return each label with the conditions that have it, its tone, and the number of certificates, worst first."""
-    found: dict[str, list[Code]] = {}
+    """Return the condition codes, severity, label and certificate count for each label, worst first."""
+    codes_by_label: dict[str, list[Code]] = {}
     for code, (_, label) in CONDITIONS.items():
-        found.setdefault(label, []).append(code)
+        codes_by_label.setdefault(label, []).append(code)
     return [
-        (codes, CONDITIONS[codes[0]][0], label, sum(map(counts.__getitem__, codes))) for label, codes in found.items()
+        (codes, CONDITIONS[codes[0]][0], label, sum(map(counts.__getitem__, codes)))
+        for label, codes in codes_by_label.items()
     ]
 
 
@@ -121,9 +122,9 @@ def condition(code: Code) -> str:
 
 
 def moment(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> datetime | None:
-    """Read a time as in our records: aware datetimes, RFC 3339, Go's text, Unix milliseconds; else return None.
+    """Convert an aware datetime, RFC 3339, Go's time format or Unix milliseconds to UTC; else return None.
 
-    `zone` is for texts that name none, such as a day.
+    `zone` applies to text without a time zone, such as a date.
     """
     if value is None or value in {"", 0}:
         return None
@@ -131,10 +132,10 @@ def moment(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> da
         return value.astimezone(UTC)
     if isinstance(value, int | float):
         return from_milliseconds(value)
-    for read in (datetime.fromisoformat, parse_time):
+    for parse in (datetime.fromisoformat, parse_time):
         try:
-            found = read(value)
-            return (found if found.tzinfo else found.replace(tzinfo=zone)).astimezone(UTC)
+            parsed = parse(value)
+            return (parsed if parsed.tzinfo else parsed.replace(tzinfo=zone)).astimezone(UTC)
         except (ValueError, OverflowError):  # the latter if the year is out of range in UTC
             continue
     return None
@@ -142,14 +143,15 @@ def moment(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> da
 
 def instant(value: Any, otherwise: str = "-", *, seconds: bool = False) -> Markup:
     """Format a time as `24 Nov 2026 17:05 UTC`, with the exact time on hover; `seconds` also shows them in the text."""
-    at = moment(value)
-    if at is None:
-        return Markup("{}").format(otherwise if not isinstance(value, str) or not value else value)
+    timestamp = moment(value)
+    if timestamp is None:
+        is_unparsed_text = isinstance(value, str) and bool(value)
+        return Markup("{}").format(value if is_unparsed_text else otherwise)
     return Markup('<time datetime="{}"{} title="{} UTC">{} UTC</time>').format(
-        rfc3339(at),
+        rfc3339(timestamp),
         Markup(" data-seconds") if seconds else "",
-        at.strftime("%Y-%m-%d %H:%M:%S"),
-        at.strftime("%-d %b %Y %H:%M:%S" if seconds else "%-d %b %Y %H:%M"),
+        timestamp.strftime("%Y-%m-%d %H:%M:%S"),
+        timestamp.strftime("%-d %b %Y %H:%M:%S" if seconds else "%-d %b %Y %H:%M"),
     )
 
 
@@ -160,21 +162,21 @@ def appointment(at: datetime) -> Markup:
 
 def relative(value: Any, now: datetime, otherwise: str = "-") -> Markup:
     """Format a time as `in 3 days` or `5 minutes ago`, with the exact time on hover."""
-    at = moment(value)
-    if at is None:
+    timestamp = moment(value)
+    if timestamp is None:
         return Markup("{}").format(otherwise)
-    seconds = (at - now).total_seconds()
-    ahead = f"in {span(seconds)}" if seconds > 0 else f"{span(-seconds)} ago"
-    return _seen_from_now(at, "now" if abs(seconds) < 1 else ahead)
+    seconds = (timestamp - now).total_seconds()
+    text = f"in {span(seconds)}" if seconds > 0 else f"{span(-seconds)} ago"
+    return _seen_from_now(timestamp, "now" if abs(seconds) < 1 else text)
 
 
 def lasting(value: Any, now: datetime) -> Markup:
     """Format how long something has lasted, or still will: `for 5 minutes`, `for another 3 days`."""
-    at = moment(value)
-    if at is None:
+    timestamp = moment(value)
+    if timestamp is None:
         return Markup("-")
-    seconds = (at - now).total_seconds()
-    return _seen_from_now(at, f"for another {span(seconds)}" if seconds > 0 else f"for {span(-seconds)}")
+    seconds = (timestamp - now).total_seconds()
+    return _seen_from_now(timestamp, f"for another {span(seconds)}" if seconds > 0 else f"for {span(-seconds)}")
 
 
 def _seen_from_now(at: datetime, words: str) -> Markup:
@@ -185,7 +187,10 @@ def _seen_from_now(at: datetime, words: str) -> Markup:
 
 def count(number: float, one: str, many: str = "") -> str:
     """Format a number of things: `1 certificate`, `12,000 certificates`."""
-    return f"{number:,} {one if number == 1 else many or one + 's'}"
+    noun = one
+    if number != 1:
+        noun = many or one + "s"
+    return f"{number:,} {noun}"
 
 
 def size(octets: float) -> str:
@@ -198,20 +203,21 @@ def size(octets: float) -> str:
 
 
 def capital(text: str) -> str:
-    """Begin with a capital letter, unless a name or an address comes first, and leave the rest as it is."""
+    """Capitalize the first letter, unless the text starts with a domain or URL."""
     return text if _NAME.match(text) else text[:1].upper() + text[1:]
 
 
 def fingerprint(text: str) -> str:
     """Format hex digits in pairs: `AB:CD:…`."""
-    plain = text.replace(":", "").upper()
-    return ":".join(plain[at : at + 2] for at in range(0, len(plain), 2))
+    digits = text.replace(":", "").upper()
+    return ":".join(digits[index : index + 2] for index in range(0, len(digits), 2))
 
 
 def why_useless(pattern: str, field: str) -> str:
     """Return why a pattern in a token's field can never match; empty if it can."""
+    check_pattern = check_name_pattern if field == "domains" else check_issuer_pattern
     try:
-        (check_name_pattern if field == "domains" else check_issuer_pattern)(pattern, field)
+        check_pattern(pattern, field)
     except InvalidRequest as error:
         return str(error).removeprefix(f"invalid '{field}' parameter: ")
     return ""
@@ -219,7 +225,7 @@ def why_useless(pattern: str, field: str) -> str:
 
 def split_names(san: str) -> list[str]:
     """Return the names in a comma-separated list."""
-    return [name for part in san.split(",") if (name := part.strip())]
+    return [part.strip() for part in san.split(",") if part.strip()]
 
 
 FILTERS: Mapping[str, Callable[..., Any]] = {

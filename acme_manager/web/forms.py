@@ -1,6 +1,7 @@
-"""Forms: accepted only from our own pages, processed on the leader, and shown again with their input on errors.
+"""Form handling: CSRF protection, processing on the leader, and redisplay with the user's input after an error.
 
-Most have a page of their own: `form_page`. Those that are only buttons are `submitted`, and an error gets its own page.
+Most forms have their own page (`form_page`). A form that is only a button uses `form_handler`, and its errors get a
+separate page.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ from acme_manager.web.templates import BEGUN
 from acme_manager.web.viewer import Viewer, find_viewer
 
 TOKEN_FIELD = "form_token"  # noqa: S105 a field's name
-PATIENCE = 3.0  # seconds to wait for the leader with what this node can answer nearly as well
+PATIENCE = 3.0  # for requests that this node can answer nearly as well
 _MOST_FIELDS = 2000
-_MUCH = 64 * 1024  # bytes to read in a thread
-_LONGEST_ADDRESS = 2500  # it is in the header of a redirect, for which proxies have 4 kB in all (nginx)
+_MUCH = 64 * 1024  # larger bodies are parsed in a thread
+_LONGEST_ADDRESS = 2500  # for a redirect's header; nginx allows 4 kB for all headers
 _KEY_LEFT_OUT = (
     "A private key was pasted here. The key has been removed, and was not stored. Check the remaining input, and submit"
     " the form again. If anybody else may have seen the key, generate a new key."
@@ -59,9 +60,9 @@ _BASIS = "basis"
 
 @attrs.frozen
 class Form(Mapping[str, str]):
-    """The submitted fields, without blanks around what people type. A missing field is empty, a ticked box is `on`.
+    """The fields of a submitted form. Values are stripped, a missing field is empty, and a checked box is `on`.
 
-    Private keys have been cut out of them, with a complaint for each field that had one.
+    Private keys have been removed from the values, with a validation error for each field that had one.
     """
 
     fields: Mapping[str, tuple[str, ...]]
@@ -69,7 +70,7 @@ class Form(Mapping[str, str]):
 
     @classmethod
     def read(cls, body: bytes) -> Form:
-        """Read `application/x-www-form-urlencoded`. Raises FormRefused."""
+        """Parse `application/x-www-form-urlencoded`. Raises FormRefused."""
         try:
             pairs = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=_MOST_FIELDS, errors="strict")
         except UnicodeDecodeError as error:
@@ -78,14 +79,14 @@ class Form(Mapping[str, str]):
             raise FormRefused(
                 f"the submitted form has more than {_MOST_FIELDS} fields: select fewer items and try again"
             ) from error
-        found: dict[str, tuple[str, ...]] = {}
-        complaints: dict[str, Complaint] = {}
+        fields: dict[str, tuple[str, ...]] = {}
+        errors: dict[str, Complaint] = {}
         for name, value in pairs:
-            kept = without_private_keys(value)
-            if kept is not value:
-                complaints[name] = Complaint(name, _KEY_LEFT_OUT)
-            found[name] = (*found.get(name, ()), kept.replace("\r\n", "\n"))
-        return cls(found, tuple(complaints.values()))
+            redacted = without_private_keys(value)
+            if redacted is not value:
+                errors[name] = Complaint(name, _KEY_LEFT_OUT)
+            fields[name] = (*fields.get(name, ()), redacted.replace("\r\n", "\n"))
+        return cls(fields, tuple(errors.values()))
 
     def __getitem__(self, name: str) -> str:
         return self.fields.get(name, ("",))[-1].strip()
@@ -98,7 +99,7 @@ class Form(Mapping[str, str]):
 
     @property
     def sent(self) -> Mapping[str, str]:
-        """The fields as they were sent. What identifies something must be read from here: blanks belong to names."""
+        """The unstripped fields. Read identifiers from here, because a name may begin or end with a space."""
         return {name: values[-1] for name, values in self.fields.items()}
 
     def all(self, name: str) -> tuple[str, ...]:
@@ -106,25 +107,25 @@ class Form(Mapping[str, str]):
         return tuple(value.strip() for value in self.fields.get(name, ()) if value.strip())
 
     def words(self, name: str) -> tuple[str, ...]:
-        """Return what is in a field, with blanks or commas between."""
+        """Split a field's value at whitespace and commas."""
         return tuple(self[name].replace(",", " ").split())
 
     def number(self, name: str) -> int:
-        """Return a number, 0 for an empty field; -1, which is refused, for any other text."""
+        """Return a field as a number: 0 if it is empty, and -1, which validation rejects, for any other text."""
         text = self[name] or "0"
         return int(text) if text.isdecimal() and len(text) < 10 else -1
 
     def ticked(self, name: str) -> bool:
-        """Return whether a box was ticked."""
+        """Return whether a checkbox is checked."""
         return bool(self[name])
 
     def require_typed(self, text: str) -> None:
-        """Raise InvalidRequest unless somebody has typed a text, which the page asks for, to confirm."""
+        """Raise InvalidRequest unless the user has typed the expected confirmation text."""
         if self["typed"] != text.strip():
             raise InvalidRequest(f"type '{text}' to confirm", "typed")
 
     def refuse_private_keys(self) -> None:
-        """Raise InvalidRequest if somebody pasted one."""
+        """Raise InvalidRequest if a field contained a private key."""
         raise_if_any(self.complaints)
 
 
@@ -135,18 +136,18 @@ Show = Callable[[Viewer, Form, BaseException | None], Awaitable[Response]]
 
 def _by_administrators(work: Callable[..., Awaitable[Response]]) -> Callable[..., Awaitable[Response]]:
     @functools.wraps(work)
-    async def checked(viewer: Viewer, *arguments: Any) -> Response:
+    async def call_if_admin(viewer: Viewer, *arguments: Any) -> Response:
         viewer.require_admin()
         return await work(viewer, *arguments)
 
-    return checked
+    return call_if_admin
 
 
 class form_page:  # noqa: N801 it is used as a decorator
-    """Have a function show a form: to begin with, filled in from the query string, and again after an error.
+    """A decorator that registers a function as the GET route of a form, and as its renderer after an error.
 
-    `show` gets what is in the form, and the error if there was one. `admin`: only administrators may use it. `kept`:
-    the query string can have all that people type.
+    The function gets the form's fields, initially from the query string, and the error if there was one. With `admin`,
+    only administrators may use the form. With `restorable`, the query string can hold all of the user's input.
     """
 
     show: Show
@@ -158,21 +159,23 @@ class form_page:  # noqa: N801 it is used as a decorator
         self.kept = kept
 
     def __call__(self, show: Show) -> form_page:
-        """Have it shown by that function."""
+        """Register the function that renders the form."""
         self.show = _by_administrators(show) if self.admin else show
 
-        async def begin() -> Response:
+        async def show_initial_form() -> Response:
             return await self.show(await find_viewer(), Form.read(current_request().query_string), None)
 
-        self.routes.get(f"/{self.address}", endpoint=show.__name__)(begin)
+        self.routes.get(f"/{self.address}", endpoint=show.__name__)(show_initial_form)
         return self
 
     def submitted(self, action: str = "", *, address: str = "", anywhere: bool = False) -> Callable[[Handler], View]:
-        """Have a handler process what is sent to the page, or to another address from it. See `submitted` below."""
-        again = None if anywhere else self.show
-        filled = self.address if self.kept else ""
+        """Register a handler for submissions to the page, or from it to another `address`. See `form_handler`."""
+        render_on_error = None if anywhere else self.show
+        restore_page = self.address if self.kept else ""
         address = address or self.address
-        return submitted(self.routes, address, action, again, admin=self.admin, anywhere=anywhere, filled=filled)
+        return submitted(
+            self.routes, address, action, render_on_error, admin=self.admin, anywhere=anywhere, filled=restore_page
+        )
 
 
 def submitted(
@@ -185,20 +188,20 @@ def submitted(
     anywhere: bool = False,
     filled: str = "",
 ) -> Callable[[Handler], View]:
-    """Have a handler process, on the leader, the forms that are sent to an address.
+    """Return a decorator that registers a handler for the forms posted to an address. It runs on the leader.
 
-    `action` is what the audit log records. `admin` is for what only administrators may do, `anywhere` for forms that
-    change nothing: if the leader does not answer in time, this node processes them. Other forms are refused if somebody
-    pasted a private key into them.
+    `action` is recorded in the audit log. With `admin`, only administrators may submit the form. `any_node` is for
+    forms that change nothing: if the leader does not answer in time, this node processes them. Other forms are rejected
+    if they contain a private key.
 
-    `again` shows the form again, with its input and an expected error. Without it, or if the viewer may not use the
-    form, the error gets its own page. `filled` is the page with the same form that takes fields from the query string:
-    there people can continue if their session has ended while they were typing, and it is what Back and Reload lead to.
+    `render_on_error` shows the form again with its input and an expected error. Without it, or if the viewer may not
+    use the form, the error gets its own page. `restore_page` shows the same form, filled in from the query string.
+    Users continue there if their session expired while they were typing, and Back and Reload lead there.
     """
 
-    def decorate(handler: Handler) -> View:
+    def register_post_route(handler: Handler) -> View:
         @functools.wraps(handler)
-        async def take() -> Response:
+        async def handle_form_submission() -> Response:
             try:
                 viewer, form = await read_form()
             except (NotAuthenticated, FormOutdated):
@@ -209,37 +212,39 @@ def submitted(
                 raise
             if filled:
                 g.instead = _filled_in(filled, form)
-            work = partial(_by_administrators(handler) if admin else handler, viewer, form)
+            run_handler = partial(_by_administrators(handler) if admin else handler, viewer, form)
             try:
                 if anywhere:
-                    return await on_leader_if_any(work, within=PATIENCE)
+                    return await on_leader_if_any(run_handler, within=PATIENCE)
                 form.refuse_private_keys()
                 for name, values in form.fields.items():
                     services().tokens.refuse_credentials(values, name)
-                response = await serve_on_leader(work)
-                current_request().begun |= response.headers.get("Location", "").rpartition("said=")[2] in BEGUN
+                response = await serve_on_leader(run_handler)
+                flash_key = response.headers.get("Location", "").rpartition("said=")[2]
+                current_request().begun |= flash_key in BEGUN
                 return response
             except (AcmeManagerError, trio.TooSlowError) as error:
                 current_request().failure = str(error)
                 if again is None or isinstance(error, _NOT_FOR_THEM):
                     raise
-                return await (_by_administrators(again) if admin else again)(viewer, form, error)
+                render = _by_administrators(again) if admin else again
+                return await render(viewer, form, error)
 
         # `wraps` also copies the handler's signature, but Quart calls this function without arguments.
-        del take.__wrapped__
-        return routes.post(f"/{address}")(recorded_as(action)(take))
+        del handle_form_submission.__wrapped__
+        return routes.post(f"/{address}")(recorded_as(action)(handle_form_submission))
 
-    return decorate
+    return register_post_route
 
 
 def _filled_in(page: str, form: Form) -> str:
     """Return the URL of a form filled in with this input; empty if that would be too long."""
-    found = address(page, **{name: values for name, values in form.fields.items() if name != TOKEN_FIELD})
-    return found if len(found) < _LONGEST_ADDRESS else ""
+    url = address(page, **{name: values for name, values in form.fields.items() if name != TOKEN_FIELD})
+    return url if len(url) < _LONGEST_ADDRESS else ""
 
 
 async def on_leader_if_any(work: Callable[[], Awaitable[Response]], *, within: float = math.inf) -> Response:
-    """Do on the leader what any node can do; if it does not answer `within` so many seconds, do it on this node.
+    """Serve a request on the leader, or on this node if there is no leader or it does not answer in time.
 
     The leader is preferred because it has the audit log, knows what is in progress, and counts failures.
     """
@@ -252,7 +257,7 @@ async def on_leader_if_any(work: Callable[[], Awaitable[Response]], *, within: f
 
 
 async def read_form() -> tuple[Viewer, Form]:
-    """Return who sent the form, and its fields. Raises NotAuthenticated, and FormRefused if it isn't from our pages."""
+    """Return the viewer and the submitted form. Raises NotAuthenticated, or FormRefused if the CSRF checks fail."""
     viewer = await find_viewer()
     if viewer.session is None:
         raise NotAuthenticated("submitting a form requires a browser session: log in first, or use the API (/swagger)")
@@ -279,35 +284,35 @@ def check_form_token(form: Form, expected: str) -> None:
         raise FormOutdated
 
 
-# What a form was filled in with is its basis, so that nobody undoes what others change while it is open. A page shows
-# `based_on(form, present, error)`, and has `ui.basis` in its form; `present` is a form with the current values.
-# When it is sent, `check_basis` raises Outdated if others have changed something since. Then the page shows
-# `based_on` again: what its sender has typed stays, and everything else is up to date.
+# A form carries its initial values as a baseline, so that submitting it can't undo concurrent changes. A page renders
+# `rebase_form(form, current, error)` and includes `ui.basis` in its form; `current` is a form with the stored values.
+# On submission, `check_no_concurrent_edit` raises Outdated if another user has changed a value. The page then calls
+# `rebase_form` again, which keeps the user's edits and updates all other fields.
 
 
 def based_on(form: Form, present: Form, error: BaseException | None) -> Form:
-    """Return the form with its new basis, and current values in all fields that its sender has left as they were.
+    """Return the form with a new baseline, and with current values in all fields that the user has not edited.
 
-    If it is shown again because of another `error`, it stays as it is.
+    After an `error` other than Outdated, the form is returned unchanged.
     """
     if error and not isinstance(error, Outdated):
         return form
-    before = _basis_of(form)
-    left = {name: present.fields.get(name, ()) for name in before if form.all(name) == before.all(name)}
-    basis = json.dumps({name: present.all(name) for name in present}, ensure_ascii=False)
-    return attrs.evolve(form, fields={**form.fields, **left, _BASIS: (basis,)})
+    old_baseline = _basis_of(form)
+    unedited = {name: present.fields.get(name, ()) for name in old_baseline if form.all(name) == old_baseline.all(name)}
+    new_baseline = json.dumps({name: present.all(name) for name in present}, ensure_ascii=False)
+    return attrs.evolve(form, fields={**form.fields, **unedited, _BASIS: (new_baseline,)})
 
 
 def check_basis(form: Form, present: Form) -> None:
-    """Raise Outdated if somebody else has changed a field, unless the sender wants the same.
+    """Raise Outdated if another user has changed a field, unless this form has the same new value.
 
-    A form without a basis is accepted: it is from a page of an earlier release, or from a program.
+    A form without a baseline is accepted: it comes from a page of an earlier release, or from a script.
     """
-    before = _basis_of(form)
+    baseline = _basis_of(form)
     changes = [
-        ChangedField(field=name, before=", ".join(before.all(name)), now=", ".join(present.all(name)))
-        for name in before
-        if present.all(name) not in (before.all(name), form.all(name))
+        ChangedField(field=name, before=", ".join(baseline.all(name)), now=", ".join(present.all(name)))
+        for name in baseline
+        if present.all(name) not in (baseline.all(name), form.all(name))
     ]
     if changes:
         raise Outdated("", changes)
@@ -315,7 +320,7 @@ def check_basis(form: Form, present: Form) -> None:
 
 def _basis_of(form: Form) -> Form:
     try:
-        found = json.loads(form.sent.get(_BASIS, "") or "{}")
-        return Form({str(name): tuple(map(str, values)) for name, values in found.items()})
-    except (ValueError, TypeError, AttributeError, RecursionError):  # not written by us
+        fields = json.loads(form.sent.get(_BASIS, "") or "{}")
+        return Form({str(name): tuple(map(str, values)) for name, values in fields.items()})
+    except (ValueError, TypeError, AttributeError, RecursionError):  # not a baseline that this server wrote
         return Form({})

@@ -1,4 +1,4 @@
-"""How a certificate gets onto a host: the lines for each kind of server there, filled in."""
+"""Builds the instructions for installing a certificate on a host, for each kind of server."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _SERVERS = (NGINX, APACHE, HAPROXY, CADDY, TOMCAT)
 
 
 class Guide(msgspec.Struct, frozen=True, kw_only=True):
-    """What to enter for one kind of server. `note` is what else its users should know."""
+    """The setup steps for one kind of server, with an optional `note`."""
 
     name: str
     steps: Sequence[SetupStep]
@@ -84,31 +84,31 @@ def guides(
     *,
     client_only: bool = False,
 ) -> Sequence[Guide]:
-    """Return the ways to install a certificate, for hosts with a token that may read it.
+    """Return the guides that install a certificate on a host whose token may read it.
 
-    A `client_only` certificate gets recipes for calling a service. There are none for the certificate of an ACME
-    client, which installs it itself, and for the server's own, which no token reads.
+    A `client_only` certificate gets guides for calling a service. There are no guides for an ACME client's certificate,
+    which the client installs, or for the server's own certificate, which no token can read.
     """
     if certificate.acme_account or is_own(certificate):
         return ()
     save_token = SetupStep(
         f"mkdir -p /etc/acme-manager\ninstall -m 600 /dev/stdin {_TOKEN_FILE} <<'END'\n{token}\nEND", "as root"
     )
-    by_curl = Guide(
+    curl_guide = Guide(
         name="With curl, for anything else",
         steps=(save_token, SetupStep(_curl(certificate, endpoint))),
         note="Requires jq. After each renewal, repeat step 2 in the same directory, and reload the service.",
     )
     if client_only:
-        with_agent = () if certificate.csr else (_client_with_agent(certificate, endpoint, save_token),)
-        return (*with_agent, by_curl, *_client_usage(certificate))
+        agent_guides = () if certificate.csr else (_client_with_agent(certificate, endpoint, save_token),)
+        return (*agent_guides, curl_guide, *_client_usage(certificate))
     if certificate.csr:
         windows = SetupStep(f"certreq -accept .\\{file_name(certificate, '.crt')}", "PowerShell, as administrator")
         note = "For a key that was created with certreq. First download the certificate (above)."
-        return by_curl, Guide(name="Windows, IIS", steps=(windows,), note=note)
+        return curl_guide, Guide(name="Windows, IIS", steps=(windows,), note=note)
     return (
-        *(_with_agent(certificate, endpoint, save_token, one) for one in _SERVERS),
-        by_curl,
+        *(_with_agent(certificate, endpoint, save_token, server) for server in _SERVERS),
+        curl_guide,
         Guide(
             name="Windows, IIS",
             steps=(SetupStep(_windows(certificate), "PowerShell, as administrator"),),
@@ -125,8 +125,8 @@ def _with_agent(certificate: Certificate, endpoint: ServerEndpoint, save_token: 
     paths = paths_for(server, entry)
     start = list(_START_AGENT)
     if any(shlex.quote(path.replace("*", "")) != path.replace("*", "") for path in paths):
-        # Each server has rules of its own for quotes, and nginx none for `$`: give it a link with a plain name.
-        links = [str(PurePosixPath("/etc/ssl", file_name(certificate, one))) for one in server.files]
+        # Quoting rules differ between servers, and nginx can't escape `$`, so use symlinks with plain names.
+        links = [str(PurePosixPath("/etc/ssl", file_name(certificate, extension))) for extension in server.files]
         start += [f"ln -sfn {shlex.quote(path)} {link}" for path, link in zip(paths, links, strict=True)]
         paths = links
     return Guide(
@@ -184,17 +184,19 @@ def _client_usage(certificate: Certificate) -> Sequence[Guide]:
 
 
 def _curl(certificate: Certificate, endpoint: ServerEndpoint) -> str:
-    """Return commands that show the token in no process's arguments, and keep the old files if the server is down."""
-    issuer, domain, name = (quote(one, safe="") for one in (certificate.issuer, certificate.domain, certificate.name))
+    """Return commands that keep the token out of process arguments, and keep the old files if the server is down."""
+    issuer, domain, name = (quote(part, safe="") for part in (certificate.issuer, certificate.domain, certificate.name))
     url = f"{endpoint.url}/api/v1/certificate/{issuer}/{domain}" + (f"?name={name}" if name else "")
-    answer, chain, key = (file_name(certificate, one) for one in (".json", ".fullchain.pem", ".key"))
-    parts = ".cert" if certificate.bundle else ".cert, .ca_issuer"
+    response_file, chain_file, key_file = (
+        file_name(certificate, extension) for extension in (".json", ".fullchain.pem", ".key")
+    )
+    jq_filter = ".cert" if certificate.bundle else ".cert, .ca_issuer"
     steps = [
         f"printf 'Authorization: Bearer %s' \"$(cat {_TOKEN_FILE})\" |\n"
-        f"  curl {endpoint.curl_options} -H @- -o {answer} {shlex.quote(url)}",
-        f"jq -r '{parts}' {answer} > {chain}",
-        *([] if certificate.csr else [f"jq -r .private_key {answer} > {key}"]),
-        f"rm {answer}",
+        f"  curl {endpoint.curl_options} -H @- -o {response_file} {shlex.quote(url)}",
+        f"jq -r '{jq_filter}' {response_file} > {chain_file}",
+        *([] if certificate.csr else [f"jq -r .private_key {response_file} > {key_file}"]),
+        f"rm {response_file}",
     ]
     return "umask 077\n" + " &&\n".join(steps)
 
