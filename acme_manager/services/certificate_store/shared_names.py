@@ -52,7 +52,8 @@ class SharedNames:
 
     def told(self) -> Iterator[tuple[SharedName, Trouble]]:
         """Yield those of the last week that were not revoked, with what the owner who had the name is told."""
-        now, there = self.base.clock.now(), self.base.state.certificates.get
+        now = self.base.clock.now()
+        there = self.base.state.certificates.get
         revoked = {one.object: one.at for one in self.audit.recent("certificate.revoke") if not one.refused}
         for entry in self.audit.recent("certificate.share"):
             (name, _, new), until = entry.detail.partition(" "), from_milliseconds(entry.at) + _TOLD

@@ -41,7 +41,10 @@ class CertificateStore:
     def __init__(
         self, storage: Storage, state: State, prefix: str, with_others: WithOthers, before_new: BeforeNew
     ) -> None:
-        self._storage, self.state, self._prefix, self._with_others = storage, state, prefix, with_others
+        self._storage = storage
+        self.state = state
+        self._prefix = prefix
+        self._with_others = with_others
         self._before_new = before_new
         self.renamed = dict[str, Certificate]()  # those that have got new names, by key (shared_names.py)
         self._cache: OrderedDict[str, StoredCertificate] = OrderedDict()

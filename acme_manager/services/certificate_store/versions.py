@@ -51,16 +51,19 @@ class RevokedSerials:
     KEPT = _LEAKED, _OF_CLIENTS, _RETIRED  # if storage has no room for all, the last are dropped
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
-        self._shared, self._clock = shared, clock
+        self._shared = shared
+        self._clock = clock
 
     def has(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether a certificate from one of these issuers was revoked."""
-        now, places = milliseconds(self._clock.now()), product((_REVOKED, _OF_CLIENTS), issuers)
+        now = milliseconds(self._clock.now())
+        places = product((_REVOKED, _OF_CLIENTS), issuers)
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in places)
 
     def note(self, stored: StoredCertificate) -> None:
         """Tell every node that a certificate was revoked."""
-        facts, prefix = describe(stored.cert), _OF_CLIENTS if stored.certificate.acme_account else _REVOKED
+        facts = describe(stored.cert)
+        prefix = _OF_CLIENTS if stored.certificate.acme_account else _REVOKED
         place = f"{prefix}{facts.serial}/{stored.certificate.actual_issuer}"
         self._shared.put(place, str(milliseconds(facts.not_after)).encode())
         authority = certificate_id(stored.cert).partition(".")[0]

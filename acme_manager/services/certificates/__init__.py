@@ -1,5 +1,5 @@
-"""What people may do with certificates, from the checked request to its job.
+"""User actions on certificates, from the validated request to its job.
 
-Begin with `actions.py`: `request`, and `order`, whose work a job does (runtime/jobs.py). What it does is in
-services/orders.
+Start with `request` and `build_order_work` in actions.py. A job (runtime/jobs.py) runs the work, which is implemented
+in services/orders.
 """

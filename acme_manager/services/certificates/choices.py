@@ -20,7 +20,7 @@ from acme_manager.services.limits.budgets import Budgets, IssuerBudget, report
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import together
 
-_PATIENCE = 1.0  # seconds for a CA to answer what this node has not cached
+_PATIENCE = 1.0  # applies if this node has not cached the CA's profiles
 
 
 class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Choices(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything there is to choose from. services/preflight tells whether the choices fit together."""
+    """All options of the request form. services/preflight checks whether a combination is valid."""
 
     issuers: Sequence[IssuerChoice]
     credentials: Sequence[str]  # credential sets for DNS, and `auto` if sets are chosen by zone
@@ -47,7 +47,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RequestChoices:
-    """The choices of each caller, on any node."""
+    """Computes the options of the request form for a caller, on any node."""
 
     base: Base
     authorization: Authorization
@@ -56,45 +56,50 @@ class RequestChoices:
     dns: DnsSolvers
 
     async def find(self, caller: Token, *, any_owner: bool, current_issuer: str = "") -> Choices:
-        """Return what a caller may choose from; with `any_owner`, for any owner. Raises no AcmeManagerError.
+        """Return the options available to a caller; with `any_owner`, to any owner. Raises no AcmeManagerError.
 
-        `current_issuer` is the issuer of the certificate that is being edited, which it may always keep.
+        `current_issuer` is the issuer of the certificate that is being edited, which is always offered.
         """
         configs = [
-            one
-            for name, one in sorted(self.base.context.settings.issuers.items())
+            config
+            for name, config in sorted(self.base.context.settings.issuers.items())
             if any_owner or name == current_issuer or self.authorization.may_use_issuer(caller, name)
         ]
-        sets = [
-            one
-            for one in self.base.context.settings.config.dns_credentials.values()
-            if any_owner or self.dns.allows(one, caller.username)
+        credential_sets = [
+            credentials
+            for credentials in self.base.context.settings.config.dns_credentials.values()
+            if any_owner or self.dns.allows(credentials, caller.username)
         ]
         environ = self.base.context.settings.config.environ
-        own = (one for one in self.dns.providers() if one.tier is Tier.OWN or any(map(lets_in, one.found_in(environ))))
+        usable_providers = (
+            provider
+            for provider in self.dns.providers()
+            if provider.tier is Tier.OWN or any(map(lets_in, provider.found_in(environ)))
+        )
         budgets = report(self.budgets)
-        stores = {one.http_challenge for one in configs if one.http_challenge}
+        stores = {config.http_challenge for config in configs if config.http_challenge}
         return Choices(
-            issuers=await together(lambda one: self._choice(one, budgets[one.name]), configs),
-            credentials=([AUTO] if any(one.zones for one in sets) else []) + sorted(one.name for one in sets),
-            providers=sorted(one.name for one in own),
+            issuers=await together(lambda config: self._choice(config, budgets[config.name]), configs),
+            credentials=([AUTO] if any(credentials.zones for credentials in credential_sets) else [])
+            + sorted(credentials.name for credentials in credential_sets),
+            providers=sorted(provider.name for provider in usable_providers),
             http=[*OWN, *sorted(stores.difference(OWN))],
             owners=sorted(self.owners.all()) if any_owner else [],
             server_keys=self.base.context.settings.common.server_managed_keys,
         )
 
     async def _choice(self, config: IssuerConfig, budget: IssuerBudget) -> IssuerChoice:
-        finding = self.base.context.findings.get(config.name)
+        health = self.base.context.findings.get(config.name)
         return IssuerChoice(
             name=config.name,
             description=config.description,
             challenge=config.dns_challenge or display_name(config.http_challenge),
-            error=finding.error if finding else "",
-            paused=max((one.until for one in budget.pauses if not one.about), default=None),
-            profiles=await self._profiles(config.name) if finding and finding.ok else {},
+            error=health.error if health else "",
+            paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),
+            profiles=await self._profiles(config.name) if health and health.ok else {},
         )
 
     async def _profiles(self, issuer: str) -> dict[str, str]:
-        """Return an issuer's profiles. Only for healthy ones: asking others could create an account, or take long."""
-        facts = await self.base.issuers.facts_of(issuer, _PATIENCE)
-        return dict(facts.profiles) if facts else {}
+        """Return an issuer's profiles. Call only for healthy issuers: others could be slow, or create an account."""
+        issuer_info = await self.base.issuers.facts_of(issuer, _PATIENCE)
+        return dict(issuer_info.profiles) if issuer_info else {}

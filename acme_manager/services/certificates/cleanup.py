@@ -1,4 +1,7 @@
-"""Clean-up: the leader's run over everything in storage, and its preview. domain/cleanup.py decides what is done."""
+"""Storage cleanup: the leader's periodic pass over all secrets, and its preview.
+
+domain/cleanup.py decides which action applies to each version.
+"""
 
 from __future__ import annotations
 
@@ -42,16 +45,18 @@ from acme_manager.util.concurrency import together
 
 _log = structlog.get_logger(__name__)
 
-_SUPERSEDED, _CESSATION_OF_OPERATION = 4, 5  # RFC 5280 section 5.3.1
+# RFC 5280 section 5.3.1
+_SUPERSEDED = 4
+_CESSATION_OF_OPERATION = 5
 _FAILED = "failed"
 _SAID = 10  # failures per run that are logged individually
-_SETTLE = 60.0  # seconds; a new leader has more urgent things to do first
+_SETTLE = 60.0  # a new leader has more urgent work to do first
 _ROUND = "cleanup"  # when the latest run started, on whichever node, in Unix milliseconds
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Cleanup:
-    """See docs/operations/data-retention.md."""
+    """Revokes and removes old certificate versions and deleted tokens. See docs/operations/data-retention.md."""
 
     base: Base
     survey: StorageSurvey
@@ -60,17 +65,17 @@ class Cleanup:
 
     @staticmethod
     def counter(registry: CollectorRegistry) -> Counter:
-        """Create the metric for `actions`."""
-        told = (
+        """Create the metric for `action_counter`."""
+        help_text = (
             "Cleanup actions on old certificate versions and tokens: completed (revoke, destroy, purge), unchanged "
             "(keep, skip) or failed"
         )
-        actions = Counter("acme_manager_cleanup_actions", told, ["action"], registry=registry)
+        actions = Counter("acme_manager_cleanup_actions", help_text, ["action"], registry=registry)
         return from_zero(actions, [*CleanupAction, _FAILED])
 
     @property
     def enabled(self) -> bool:
-        """Whether there are runs; a preview is always available."""
+        """Whether periodic cleanup is enabled. The preview is always available."""
         return self.base.context.flags.cleanup
 
     async def __call__(self, _term: int) -> None:
@@ -80,32 +85,37 @@ class Cleanup:
 
     def wait(self) -> float:
         """Return how many seconds a new leader waits before its first run."""
-        interval, now = self.base.context.flags.cleanup_interval, milliseconds(self.survey.clock.now())
-        latest = int(self.base.ring.get(_ROUND) or 0)
-        left = latest / 1000 + interval - now / 1000 if latest else 0.0
-        return min(max(left, _SETTLE), interval)  # even if clocks are wrong
+        interval = self.base.context.flags.cleanup_interval
+        now = milliseconds(self.survey.clock.now())
+        last_run_ms = int(self.base.ring.get(_ROUND) or 0)
+        remaining_seconds = last_run_ms / 1000 + interval - now / 1000 if last_run_ms else 0.0
+        return min(max(remaining_seconds, _SETTLE), interval)  # even if clocks are wrong
 
     async def run_once(self) -> None:
-        """Do one run, by a time that has certainly passed. A failure with one secret does not affect the others.
+        """Run one cleanup pass, judged at a time that has certainly passed.
 
-        Raises NotLeader and NoQuorum if this node loses the leadership, StorageUnavailable and StorageDenied if storage
-        can't be listed.
+        A failure with one secret does not affect the others. Raises NotLeader and NoQuorum if this node loses the
+        leadership, StorageUnavailable and StorageDenied if storage can't be listed.
         """
-        began, clock, this = trio.current_time(), self.survey.clock, _Round(self)
+        started_at = trio.current_time()
+        clock = self.survey.clock
+        run = _Round(self)
         self.base.ring.put(_ROUND, str(milliseconds(clock.now())).encode())
-        there = await self.survey.look(this.settle, at=clock.passed())
-        counts = {name: this.tally[name] for name in (*CleanupAction, _FAILED)}
-        _log.info("cleanup done", secrets=len(there), **counts, seconds=round(trio.current_time() - began, 3))
+        secret_keys = await self.survey.look(run.settle, at=clock.passed())
+        counts = {name: run.tally[name] for name in (*CleanupAction, _FAILED)}
+        _log.info(
+            "cleanup done", secrets=len(secret_keys), **counts, seconds=round(trio.current_time() - started_at, 3)
+        )
 
 
 @attrs.define(eq=False, repr=False)
 class _Round:
-    """One run, and its results so far."""
+    """One cleanup pass and its results so far."""
 
     cleanup: Cleanup
     tally: Tally[str] = attrs.field(factory=Tally)
-    silent: set[str] = attrs.field(factory=set)  # issuers that did not answer, and are not asked again
-    denied: bool = False  # whether Vault has refused a removal: it would refuse them all
+    silent: set[str] = attrs.field(factory=set)  # not contacted again in this run
+    denied: bool = False  # if Vault denies one removal, it would deny them all
 
     async def settle(self, secret: Secret, decisions: list[Decision]) -> None:
         """Carry out the decisions about one secret."""
@@ -118,20 +128,22 @@ class _Round:
                     version=decision.version,
                     reason=decision.reason,
                 )
-        revoke = [one for one in decisions if one.action is CleanupAction.REVOKE]
-        remove = [one for one in decisions if one.action in {CleanupAction.DESTROY, CleanupAction.PURGE}]
+        revocations = [decision for decision in decisions if decision.action is CleanupAction.REVOKE]
+        removals = [
+            decision for decision in decisions if decision.action in {CleanupAction.DESTROY, CleanupAction.PURGE}
+        ]
         if secret.id is not None and self.cleanup.base.jobs.busy(secret.id.key):
-            self._count(CleanupAction.SKIP, len(revoke) + len(remove))
+            self._count(CleanupAction.SKIP, len(revocations) + len(removals))
             return
-        for one in revoke:
-            await self._attempt(secret, one, partial(self._revoke, secret, one))
-        if remove and self.denied:
-            self._count(CleanupAction.SKIP, len(remove))
-        elif remove:
-            await self._attempt(secret, remove[0], partial(self._remove, secret, remove))
+        for decision in revocations:
+            await self._attempt(secret, decision, partial(self._revoke, secret, decision))
+        if removals and self.denied:
+            self._count(CleanupAction.SKIP, len(removals))
+        elif removals:
+            await self._attempt(secret, removals[0], partial(self._remove, secret, removals))
 
     async def _attempt(self, secret: Secret, decision: Decision, work: Callable[[], Awaitable[None]]) -> None:
-        """Do the work, or log why it failed."""
+        """Run a cleanup action, and count and log its failure."""
         try:
             await work()
         except (NotLeader, NoQuorum):
@@ -142,20 +154,23 @@ class _Round:
             self._count(_FAILED)
             self.denied = self.denied or isinstance(error, StorageDenied)
             if self.tally[_FAILED] <= _SAID:
-                told = {"key": secret.key, "version": decision.version, "error": str(error)}
+                log_fields = {"key": secret.key, "version": decision.version, "error": str(error)}
                 _log.warning(
                     "cleanup of a secret failed; the next run tries again. If this recurs, fix the cause shown in the "
                     "error field",
                     action=decision.action.value,
-                    **told,
+                    **log_fields,
                 )
 
     async def _revoke(self, secret: Secret, decision: Decision) -> None:
         stored = await self.cleanup.survey.content(secret, decision.version)
-        if stored is None or (facts := describe(stored.cert)).serial != decision.serial:
-            return  # it has just been deleted, or even replaced
-        if facts.not_after <= self.cleanup.survey.clock.now():
-            return  # no CA revokes it any more
+        if stored is None:
+            return  # deleted a moment ago
+        cert_info = describe(stored.cert)
+        if cert_info.serial != decision.serial:
+            return  # replaced a moment ago
+        if cert_info.not_after <= self.cleanup.survey.clock.now():
+            return  # CAs don't revoke expired certificates
         issuer = stored.certificate.actual_issuer
         if issuer in self.silent:
             self._count(CleanupAction.SKIP)
@@ -177,7 +192,8 @@ class _Round:
             await self.cleanup.base.jobs.run(secret.id.key, "cleanup", work)
 
     async def _remove_versions(self, secret: Secret, decisions: Sequence[Decision], _job: Job[None]) -> None:
-        storage, state = self.cleanup.base.storage, self.cleanup.base.state
+        storage = self.cleanup.base.storage
+        state = self.cleanup.base.state
         history = await storage.versions(secret.key)
         newest = history[-1].version if history else 0
         if newest != secret.newest:
@@ -186,8 +202,8 @@ class _Round:
         if decisions[0].action is CleanupAction.PURGE:
             await storage.purge(secret.key)
         else:
-            await storage.destroy(secret.key, [one.version for one in decisions])
-        if secret.id is not None and newest in {one.version for one in decisions} and not secret.moved:
+            await storage.destroy(secret.key, [decision.version for decision in decisions])
+        if secret.id is not None and newest in {decision.version for decision in decisions} and not secret.moved:
             state.withdraw(secret.id.key)
         for decision in decisions:
             self._done(secret, decision)
@@ -203,11 +219,11 @@ class _Round:
 
     def _done(self, secret: Secret, decision: Decision) -> None:
         self._count(decision.action)
-        told = {"key": secret.key, "version": decision.version, "reason": decision.reason}
+        log_fields = {"key": secret.key, "version": decision.version, "reason": decision.reason}
         _log.info(
             "storage cleanup processed a secret; the action field says what was done",
             action=decision.action.value,
-            **told,
+            **log_fields,
         )
 
     def _count(self, what: str, number: int = 1) -> None:
@@ -215,12 +231,12 @@ class _Round:
         self.cleanup.actions.labels(what).inc(number)
 
 
-_AT_ONCE = 4  # secrets, each read version by version
+_AT_ONCE = 4  # each is read version by version
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
 class Secret(msgspec.Struct, frozen=True, kw_only=True):
-    """A secret that clean-up may handle, and what it belongs to."""
+    """A secret that cleanup may process, and the certificate or token that it belongs to."""
 
     key: str
     id: CertificateId | None = None  # if it is a certificate's
@@ -229,7 +245,7 @@ class Secret(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def moved(self) -> bool:
-        """Whether it is at the path where early Go versions stored a named certificate."""
+        """Whether the secret is at the path where early Go versions stored a named certificate."""
         return self.id is not None and bool(self.id.name and self.id.domain)
 
 
@@ -247,7 +263,7 @@ Found = Callable[[Secret, list[Decision]], Awaitable[None]]
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class StorageSurvey:
-    """Checks all secrets, a few at a time; only the list of keys is ever in memory as a whole."""
+    """Computes the cleanup decisions for all secrets, a few at a time. Only the list of keys is held in memory."""
 
     storage: Storage
     clock: Clock
@@ -258,17 +274,17 @@ class StorageSurvey:
     token_prefix: str
 
     async def look(self, found: Found, *, at: datetime | None = None) -> AbstractSet[str]:
-        """Report every secret that is ours to `found`, and return the keys of all that exist.
+        """Call `on_decisions` for every secret that ACME Manager owns, and return the keys of all existing secrets.
 
-        Decisions are those of the time `at`, by default now. A secret that can't be read is skipped, with the reason.
-        Raises StorageUnavailable and StorageDenied if storage can't be listed.
+        Decisions are made for the time `at`, by default now. An unreadable secret is skipped, with the reason. Raises
+        StorageUnavailable and StorageDenied if storage can't be listed.
         """
-        ours = keys.ours_prefix(self.certificate_prefix)
-        certificates = await self.storage.list(self.certificate_prefix, skip=ours)
-        tokens = await self.storage.list(self.token_prefix)
-        there = {*certificates, *tokens}
+        internal_prefix = keys.ours_prefix(self.certificate_prefix)
+        certificate_keys = await self.storage.list(self.certificate_prefix, skip=internal_prefix)
+        token_keys = await self.storage.list(self.token_prefix)
+        all_keys = {*certificate_keys, *token_keys}
 
-        async def certificate(key: str) -> None:
+        async def scan_certificate(key: str) -> None:
             id = keys.certificate_id_from_key(self.certificate_prefix, key)
             id = id or keys.old_named_id_from_key(self.certificate_prefix, key)
             if id is None:
@@ -280,40 +296,48 @@ class StorageSurvey:
                 decisions = [Decision(CleanupAction.SKIP, 0, f"can't be read: {error}")]
             await found(secret, decisions)
 
-        async def token(key: str) -> None:
+        async def scan_token(key: str) -> None:
             _, token_id = keys.token_id_from_key(self.token_prefix, key) or ("", "")
             if not _TOKEN_ID.fullmatch(token_id):
                 return
             secret = Secret(key=key, token_id=token_id)
             try:
-                gone = await self.is_gone(secret)
-                action, reason = (CleanupAction.PURGE, "deleted") if gone else (CleanupAction.KEEP, "it is in use")
+                if await self.is_gone(secret):
+                    action = CleanupAction.PURGE
+                    reason = "deleted"
+                else:
+                    action = CleanupAction.KEEP
+                    reason = "it is in use"
             except AcmeManagerError as error:
-                action, reason = CleanupAction.SKIP, f"can't be read: {error}"
+                action = CleanupAction.SKIP
+                reason = f"can't be read: {error}"
             await found(secret, [Decision(action, 0, f"token: {reason}")])
 
-        await together(certificate, certificates, at_once=_AT_ONCE)
-        await together(token, tokens, at_once=_AT_ONCE)
-        return there
+        await together(scan_certificate, certificate_keys, at_once=_AT_ONCE)
+        await together(scan_token, token_keys, at_once=_AT_ONCE)
+        return all_keys
 
     async def is_gone(self, secret: Secret) -> bool:
         """Return whether a secret exists, but its newest version has been deleted or destroyed."""
-        found = await self.storage.get(secret.key)
-        return found.value is None and found.version > 0
+        entry = await self.storage.get(secret.key)
+        return entry.value is None and entry.version > 0
 
     async def content(self, secret: Secret, number: int) -> StoredCertificate | None:
-        """Return a version with its text; None if it can no longer be read. Raises ValueError, InvalidRequest."""
+        """Return a version with its PEM text, or None if it is unreadable. Raises ValueError, InvalidRequest."""
         value = (await self.storage.get(secret.key, number)).value
         return None if value is None else stored_from_json(value)
 
     async def _certificate(self, secret: Secret, at: datetime) -> tuple[Secret, list[Decision]]:
-        infos, rules = await self.storage.versions(secret.key), self.rules()
-        read = _worth_reading(infos, rules)
-        history = [await self._version(secret.key, info, read=info in read) for info in infos]
-        used = await self._in_use(secret.id, moved=secret.moved) if read and secret.id else frozenset[str]()
-        contents = [one.content for one in history if one.content is not None]
-        served = {one.serial for one in contents if not used.isdisjoint((one.serial, one.fingerprint))}
-        revoked = {one.serial for one in contents if self.revoked(one.serial, (one.issuer,))}
+        infos = await self.storage.versions(secret.key)
+        rules = self.rules()
+        infos_to_read = _worth_reading(infos, rules)
+        history = [await self._version(secret.key, info, read=info in infos_to_read) for info in infos]
+        in_use = await self._in_use(secret.id, moved=secret.moved) if infos_to_read and secret.id else frozenset[str]()
+        contents = [version.content for version in history if version.content is not None]
+        served = {
+            content.serial for content in contents if not in_use.isdisjoint((content.serial, content.fingerprint))
+        }
+        revoked = {content.serial for content in contents if self.revoked(content.serial, (content.issuer,))}
         decisions = judge(history, rules, at, revoked=revoked, served=served | (kept_by_clients(contents) - revoked))
         return replace(secret, newest=infos[-1].version if infos else 0), decisions
 
@@ -326,39 +350,39 @@ class StorageSurvey:
             return replace(version, deleted=True)
         try:
             content = self._read(key, value)
-        except Exception as error:  # noqa: BLE001 whatever is wrong with it, it is not ours to change
+        except Exception as error:  # noqa: BLE001 whatever the error, cleanup must not touch the version
             return replace(version, deleted=False, foreign=str(error) or type(error).__name__)
         return replace(version, deleted=False, content=content)
 
     def _read(self, key: str, value: Mapping[str, Any]) -> Content:
-        """Decode a version. Raises ValueError or InvalidRequest with the reason why it is not ours."""
-        if others := foreign_fields(value):
-            raise ValueError(f"has fields that ACME Manager does not write: {', '.join(others)}")
+        """Decode a version. Raises ValueError or InvalidRequest, with the reason, if ACME Manager did not write it."""
+        if unknown_fields := foreign_fields(value):
+            raise ValueError(f"has fields that ACME Manager does not write: {', '.join(unknown_fields)}")
         stored = stored_from_json(value)
         if not stored.cert:
             raise ValueError("has no certificate")
         certificate = stored.certificate
-        proper = keys.certificate_key(self.certificate_prefix, certificate.id)
-        if key != proper and keys.old_named_id_from_key(self.certificate_prefix, key) != certificate.id:
-            raise ValueError(f"should be at {proper}")
-        facts = describe(stored.cert)
+        expected_key = keys.certificate_key(self.certificate_prefix, certificate.id)
+        if key != expected_key and keys.old_named_id_from_key(self.certificate_prefix, key) != certificate.id:
+            raise ValueError(f"should be at {expected_key}")
+        cert_info = describe(stored.cert)
         try:
             renewal = parse_time(certificate.renewal_date)
         except ValueError:
             renewal = None
         return Content(
-            serial=facts.serial,
+            serial=cert_info.serial,
             fingerprint=certificate.fingerprint,
             issuer=certificate.actual_issuer,
-            not_before=facts.not_before,
-            not_after=facts.not_after,
+            not_before=cert_info.not_before,
+            not_after=cert_info.not_after,
             renewal=None if certificate.acme_account else renewal,  # its client decides when
             client=bool(certificate.acme_account),
             replaces=certificate.acme_replaces,
         )
 
     async def _in_use(self, id: CertificateId, *, moved: bool) -> AbstractSet[str]:
-        """Return what identifies the versions that hosts use, and that at a moved certificate's new path."""
+        """Return the serials and fingerprints that hosts use; for a legacy path, also the serial at the new path."""
         served = self.on_hosts(id)
         value = (await self.storage.get(keys.certificate_key(self.certificate_prefix, id))).value if moved else None
         return served if value is None else served | {describe(stored_from_json(value).cert).serial}
@@ -369,10 +393,10 @@ def _worth_reading(infos: Sequence[VersionInfo], rules: CleanupRules) -> list[Ve
 
     The newest is read even if it has a deletion time: with the engine's `delete_version_after`, that is in the future.
     """
-    there = [info for info in infos if not info.destroyed]
-    if not rules.last_version and [info for info in there if not info.deleted] == there == list(infos[-1:]):
+    undestroyed = [info for info in infos if not info.destroyed]
+    if not rules.last_version and [info for info in undestroyed if not info.deleted] == undestroyed == list(infos[-1:]):
         return []
-    return [info for info in there if not info.deleted or info is infos[-1]]
+    return [info for info in undestroyed if not info.deleted or info is infos[-1]]
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
@@ -402,7 +426,7 @@ class CleanupReport:
         return len(self.lines) == self.totals.total() - self.totals[CleanupAction.KEEP]
 
     async def found(self, secret: Secret, decisions: list[Decision]) -> None:
-        """Add what `Survey.look` reports about a secret."""
+        """Add the decisions that `CleanupScanner.scan_secrets` reports for a secret."""
         for decision in decisions:
             self.totals[decision.action] += 1
             if decision.action is not CleanupAction.KEEP and len(self.lines) < self.limit:
@@ -410,5 +434,5 @@ class CleanupReport:
 
 
 def line_of(secret: Secret, decision: Decision) -> Line:
-    """Return a decision about a secret as a line."""
+    """Return the report line for a decision about a secret."""
     return Line(action=decision.action.value, secret=secret.key, version=decision.version, reason=decision.reason)

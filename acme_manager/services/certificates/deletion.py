@@ -1,4 +1,4 @@
-"""The end of certificates: deletion, which can be taken back, revocation, and the dismissal of requests that failed."""
+"""Deletes, restores and revokes certificates, and dismisses failed requests."""
 
 from __future__ import annotations
 
@@ -47,17 +47,17 @@ from acme_manager.storage.records import Records
 _log = structlog.get_logger(__name__)
 
 _REVOCATION = "revocation and deletion"
-_LAST_PART = 0.4  # of a certificate's life
-_PAUSE = 60.0  # seconds until a CA is asked again
-_MOMENT = 5.0  # seconds for other work on a revoked certificate to end
-_DAY = 86_400_000  # milliseconds
+_LAST_PART = 0.4  # the last part of a certificate's lifetime
+_PAUSE = 60.0
+_MOMENT = 5.0  # wait for another job on a revoked certificate
+_DAY = 86_400_000  # one day
 
 
 class Deletion(msgspec.Struct, frozen=True, kw_only=True):
-    """A deletion with revocation: of the certificate with that serial number, and of no later one under that name.
+    """A pending deletion with revocation, of the certificate with this serial number and of no later version.
 
-    It is stored before the CA is asked, so that whoever leads next finishes what was begun. Otherwise one that was
-    revoked would go on being served as valid.
+    It is stored before the CA is contacted, so that the next leader can finish it. Otherwise a revoked certificate
+    could still be served as valid.
     """
 
     certificate: str  # CertificateId.key
@@ -72,14 +72,14 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Revocation(Deletion, frozen=True, kw_only=True):
-    """The revocation of that certificate alone, noted for the same reason. See `Removal.revoke_one`."""
+    """A pending revocation of one serial number, stored for the same reason. See `DeletionService.revoke_version`."""
 
     key_known: bool
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Removal:
-    """Ends certificates, or what they have replaced."""
+    """Deletes, restores and revokes certificates and their earlier versions."""
 
     certificates: Certificates
     base: Base
@@ -87,43 +87,44 @@ class Removal:
 
     @property
     def deletions(self) -> Records[Deletion]:
-        """Those with revocation that have not ended."""
+        """The unfinished deletions with revocation."""
         return self.base.records(keys.DELETION, Deletion)
 
     @property
     def single(self) -> Records[Revocation]:
-        """Revocations of one certificate that have not ended."""
+        """The unfinished revocations of single serial numbers."""
         return self.base.records(keys.REVOCATION, Revocation)
 
     @property
     def revocations(self) -> Revocations:
-        """What revokes, and knows what still can be."""
+        """The service that revokes versions and finds those that are still valid."""
         return self.issuing.open_orders.revocations
 
     async def revoke_earlier(self, id: CertificateId, caller: Token | None = None) -> None:
-        """Revoke what a certificate has replaced, for its owner or (None) for an administrator.
+        """Revoke the versions that a certificate has replaced, for its owner or (None) for an administrator.
 
         Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable.
         """
-        id, revoke = self.certificates.present(id, caller).id, self.revocations.revoke_replaced
+        id = self.certificates.present(id, caller).id
+        revoke = self.revocations.revoke_replaced
         await self.base.jobs.run(id.key, "revoke earlier", lambda _: revoke(id, Reason.superseded))
 
     async def revoke_others(self, id: CertificateId, serials: AbstractSet[str], reason: Reason | None) -> bool:
-        """As the leader, revoke some of what a record has beside its current certificate, and nothing else.
+        """As the leader, revoke the given serial numbers among a record's non-current certificates.
 
-        Return whether any of them is gone. What a CA does not revoke is left to `unrevoked`. Raises
+        Return True if any was revoked. Revocations that fail at the CA are queued for a retry. Raises
         OperationInProgress, StorageUnavailable, StorageDenied.
         """
 
-        async def work(_job: Job[bool]) -> bool:
+        async def revoke_and_republish(_job: Job[bool]) -> bool:
             if not await self.revocations.revoke_others(id, serials, reason):
                 return False
-            # Written again, the record lacks them, and every node knows.
+            # Rewriting the record drops the revoked serials from it, and informs every node.
             with suppress(CertificateNotFound):
-                await self.certificates.rewrite(id, lambda present: present)
+                await self.certificates.rewrite(id, lambda stored: stored)
             return True
 
-        return await self.base.jobs.run(id.key, ("revoke", frozenset(serials)), work)
+        return await self.base.jobs.run(id.key, ("revoke", frozenset(serials)), revoke_and_republish)
 
     async def delete(
         self,
@@ -135,60 +136,70 @@ class Removal:
         caller: Token | None = None,
         wait: bool = True,
     ) -> None:
-        """Delete a certificate, for its owner or (None) for an administrator; with `revoke`, the CA revokes it first.
+        """Delete a certificate, for its owner or (None) for an administrator; with `revoke`, revoke it first.
 
-        Without `wait`, return once that is under way: the certificate is gone then, unless it has to be revoked.
-        `versions` is as for `update`. Raises CertificateNotFound, without `wait` also where only deleted versions are
-        left, NameNotAllowed, Outdated.
+        Without `wait`, return once the job has started: by then the certificate is deleted, unless it has to be
+        revoked. `versions` is as for `CertificateService.update`. Raises CertificateNotFound (without `wait`, also if
+        only deleted versions are left), NameNotAllowed, Outdated.
         """
-        start = partial(self._deletion, id, caller, revoke=revoke, reason=reason, versions=versions, wait=wait)
-        await (self.certificates.run if wait else self.certificates.begin)(id, start)
+        build_work = partial(self._deletion, id, caller, revoke=revoke, reason=reason, versions=versions, wait=wait)
+        if wait:
+            await self.certificates.run(id, build_work)
+        else:
+            await self.certificates.begin(id, build_work)
 
     async def revoke_one(self, found: ReadVersion, reason: Reason | None, *, key_known: bool) -> bool:
-        """Revoke what `Revocations.find` has returned, and nothing else. Return whether it was valid until then.
+        """Revoke exactly one version, found by its serial number. Return True if it was valid until now.
 
-        If it is the current certificate, the next one in use takes its place; if there is none, it is deleted. With
-        `key_known`, others may have its private key: then it stays, marked as revoked, so that its owner hears of it.
-        Raises what Revoker.revoke raises.
+        If it is the current certificate, the next version in use takes its place; if there is none, the certificate is
+        deleted. With `key_compromised`, it is kept and marked as revoked instead, so that its owner is notified. Raises
+        the errors of Revoker.revoke.
         """
         assert found.stored is not None, "what has a serial number can be read"
-        id, serial, at = found.stored.certificate.id, found.facts.serial, milliseconds(self.base.clock.now())
-        noted = Revocation(certificate=id.key, serial=serial, reason=reason, at=at, key_known=key_known)
-        job = keys.REVOCATION.at(self.base.prefix, id, serial)  # which goes on beside an order
+        id = found.stored.certificate.id
+        serial = found.facts.serial
+        at = milliseconds(self.base.clock.now())
+        pending = Revocation(certificate=id.key, serial=serial, reason=reason, at=at, key_known=key_known)
+        job_key = keys.REVOCATION.at(self.base.prefix, id, serial)  # a separate key, so it can run during an order
         await self.base.jobs.admitted(id.key)
-        return await self.base.jobs.start(job, (reason, key_known), lambda _: self._revoke_one(found, noted)).result()
+        return await self.base.jobs.start(
+            job_key, (reason, key_known), lambda _: self._revoke_one(found, pending)
+        ).result()
 
     async def finish_revocations(self) -> None:
-        """Finish those of single certificates in which a leader has died, or storage has failed.
+        """Finish the revocations of single versions that a leader's death or a storage failure interrupted.
 
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
         """
-        for job, noted in (await self.single.all()).items():
-            if self.base.jobs.busy(job):
+        for job_key, pending in (await self.single.all()).items():
+            if self.base.jobs.busy(job_key):
                 continue
-            known = await self.revocations.find(noted.serial, [noted.id]) if self._is_recent(noted) else ()
-            found = next((one for one in known if one.stored and one.stored.certificate.id == noted.id), None)
-            if found is None:
-                await self.single.forget(noted.id, noted.serial)
+            matches = await self.revocations.find(pending.serial, [pending.id]) if self._is_recent(pending) else ()
+            version = next(
+                (match for match in matches if match.stored and match.stored.certificate.id == pending.id), None
+            )
+            if version is None:
+                await self.single.forget(pending.id, pending.serial)
             else:
                 with suppress(*NOT_REVOKED):
-                    await self._revoke_one(found, noted, again=True)
+                    await self._revoke_one(version, pending, again=True)
 
     async def deleted(self, id: CertificateId, access: Access) -> ReadVersion:
-        """Return the version that `restore` would bring back, as storage still has it.
+        """Return the deleted version that `restore` would bring back.
 
-        Its content is known until it has expired (revocation.py). After that, only who reaches everything of its owner
-        can have it back. Raises CertificateNotFound if there is none, StorageUnavailable, StorageDenied.
+        Its content is known until it expires (revocation.py). After that, only a caller with access to all of the
+        owner's certificates can restore it. Raises CertificateNotFound if there is none, StorageUnavailable,
+        StorageDenied.
         """
         id = self.certificates.locate(id)
         for newest in (await self.revocations.read(id))[:1]:
-            known = newest.stored is not None and access.covers(newest.stored.certificate)
-            if newest.facts.deleted and not newest.facts.destroyed and (known or not access.limited):
+            is_visible = newest.stored is not None and access.covers(newest.stored.certificate)
+            if newest.facts.deleted and not newest.facts.destroyed and (is_visible or not access.limited):
                 return newest
         raise CertificateNotFound(id.key)
 
     async def restore(self, id: CertificateId, caller: Token) -> StoredCertificate:
-        """Take back the deletion of a certificate. Nothing is ordered, and its key is the one that it had.
+        """Undo the deletion of a certificate. Nothing is ordered, and it keeps its key.
 
         Raises CertificateExists if it was requested again since, CertificateNotFound if nothing is left of it, Rejected
         if it was revoked, NameNotAllowed, OperationInProgress, StorageUnavailable, StorageDenied.
@@ -208,48 +219,49 @@ class Removal:
     ) -> Work[None]:
         signature = ("delete", revoke, reason)
         try:
-            present = self.certificates.present(id, caller)
+            current = self.certificates.present(id, caller)
         except CertificateNotFound:
-            id, deleted = self.certificates.locate(id), revoke and wait and versions is None
-            if not deleted or self.issuing.store.knows(id) or self.base.jobs.busy(id.key):
+            id = self.certificates.locate(id)
+            may_revoke_deleted = revoke and wait and versions is None
+            if not may_revoke_deleted or self.issuing.store.knows(id) or self.base.jobs.busy(id.key):
                 raise
             work = partial(self._revoke_deleted, id, caller, reason=reason)
             return Work(id=id, signature=signature, run=work, reason=_REVOCATION, quiet=True)
-        if versions is not None and present.version not in versions:
-            raise Outdated(present.version)
-        id = present.id
+        if versions is not None and current.version not in versions:
+            raise Outdated(current.version)
+        id = current.id
         return Work(
             id=id,
             signature=signature,
-            run=partial(self._revoke_present, present, reason=reason) if revoke else partial(self._delete, id),
+            run=partial(self._revoke_present, current, reason=reason) if revoke else partial(self._delete, id),
             reason=_REVOCATION,
             quick=not revoke,
             supersedes=True,
         )
 
     async def finish_deletions(self) -> None:
-        """Finish, in the background, the deletions with revocation that somebody has begun.
+        """Start background jobs for the unfinished deletions with revocation.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        for noted in (await self.deletions.all()).values():
-            if not self.base.jobs.busy(noted.id.key):
-                work = partial(self._finish_deletion, noted)
-                self.base.jobs.start(noted.id.key, ("delete", True, noted.reason), work)
+        for pending in (await self.deletions.all()).values():
+            if not self.base.jobs.busy(pending.id.key):
+                work = partial(self._finish_deletion, pending)
+                self.base.jobs.start(pending.id.key, ("delete", True, pending.reason), work)
 
     async def resume_deletions(self) -> None:
-        """Do so as a new leader. Raises the same."""
+        """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
         await self.finish_deletions()
-        for id in await self.issuing.attempts.cut_off(_REVOCATION, Step.REVOKED):  # as leaders before format 11 note it
-            there = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
-            if not self.base.jobs.busy(id.key) and not any(one.facts.valid for one in there):
+        for id in await self.issuing.attempts.cut_off(_REVOCATION, Step.REVOKED):  # recorded before format 11
+            newest = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
+            if not self.base.jobs.busy(id.key) and not any(version.facts.valid for version in newest):
                 self.base.jobs.start(id.key, ("delete", True, None), partial(self._revoke_and_delete, id, reason=None))
 
     async def dismiss(self, id: CertificateId, access: Access = EVERYTHING) -> None:
         """As the leader, dismiss a failed request.
 
-        Raises CertificateNotFound if there was none within reach, OperationInProgress, CertificateExists, NotLeader,
-        and StorageUnavailable if the record of its order can't be removed.
+        Raises CertificateNotFound if the caller can see no such request, OperationInProgress, CertificateExists,
+        NotLeader, and StorageUnavailable if the record of its order can't be removed.
         """
         id = self.certificates.locate(id)
         if not self.certificates.attempts_within(id, access):
@@ -271,16 +283,16 @@ class Removal:
     async def _revoke_present(self, present: Certificate, job: Job[None], *, reason: Reason | None) -> None:
         """Revoke and delete a certificate. If this leader dies meanwhile, the next one finishes that."""
         at = milliseconds(self.base.clock.now())
-        noted = Deletion(certificate=present.id.key, serial=present.serial, reason=reason, at=at)
+        pending = Deletion(certificate=present.id.key, serial=present.serial, reason=reason, at=at)
         if self.base.ring.format() >= formats.REVOCATIONS:
-            await self.deletions.put(noted, noted.id)
-        async with self._forgetting(self.deletions, noted.id):
-            await self._revoke_and_delete(noted.id, job, reason=reason)
+            await self.deletions.put(pending, pending.id)
+        async with self._forgetting(self.deletions, pending.id):
+            await self._revoke_and_delete(pending.id, job, reason=reason)
 
     async def _finish_deletion(self, noted: Deletion, job: Job[None]) -> None:
-        """Finish what an earlier leader has begun, unless that has been settled: its note was only left."""
-        present, _ = await self.issuing.store.read_version(noted.id)
-        if present is None or present.certificate.serial != noted.serial or not self._is_recent(noted):
+        """Finish a deletion that an earlier leader started, or remove its record if that is obsolete."""
+        current, _ = await self.issuing.store.read_version(noted.id)
+        if current is None or current.certificate.serial != noted.serial or not self._is_recent(noted):
             return await self.deletions.forget(noted.id)
         while True:
             with suppress(IssuerUnavailable):
@@ -295,9 +307,9 @@ class Removal:
     async def _forgetting(
         self, notes: Records[Any], *place: str | CertificateId, again: bool = False
     ) -> AsyncIterator[None]:
-        """Forget a note once the block has ended, unless it has to be done again.
+        """Remove a pending record when the block ends, unless the action has to be retried.
 
-        That is so if storage fails, or if the CA does not answer the second time: it may have revoked already.
+        A retry is needed if storage fails, or if the CA does not respond to a retry: it may have revoked already.
         """
         failure = None
         try:
@@ -306,7 +318,7 @@ class Removal:
             if isinstance(error, StorageUnavailable) or (again and not has_refused(error)):
                 raise
             failure = error
-        with suppress(Unavailable):  # then it is forgotten later
+        with suppress(Unavailable):  # a later run removes it
             await notes.forget(*place)
         if failure is not None:
             raise failure
@@ -317,7 +329,7 @@ class Removal:
             await self.issuing.open_orders.withdraw(id)
             async with self.base.jobs.record_locks.hold(id.key):
                 await self.revocations.versions.destroy(id, versions)
-                await self.issuing.store.delete(id, revoked=any(one.stored is not None for one in versions[:1]))
+                await self.issuing.store.delete(id, revoked=any(version.stored is not None for version in versions[:1]))
 
     async def _revoke_one(self, found: ReadVersion, noted: Revocation, *, again: bool = False) -> bool:
         assert found.stored is not None, "see revoke_one"
@@ -329,74 +341,84 @@ class Removal:
         return was_valid
 
     async def _note_revoked(self, found: ReadVersion, id: CertificateId, *, key_known: bool) -> None:
-        """Mark, replace or delete what a CA has revoked, if it is the current certificate."""
+        """Mark, replace or delete a revoked version, if it is the current certificate."""
         serial = found.facts.serial
         if found.copied:
             await self.revocations.unrevoked.forget(id, serial)
         with trio.move_on_after(_MOMENT), suppress(AcmeManagerError):
-            await self.certificates.outcome(id)  # of an order that has brought this one, or is about to bring another
+            await self.certificates.outcome(id)  # it may be storing this version, or its successor
         successor = None if key_known else await self._next_in_use(id, found.facts)
-        present = self.base.state.certificates.get(id.key)
-        if present is None or present.serial != serial:  # perhaps since a moment ago
+        current = self.base.state.certificates.get(id.key)
+        if current is None or current.serial != serial:  # perhaps since a moment ago
             return
         if key_known or successor is not None:
             await self._replace_revoked(id, serial, successor)
         else:
-            with suppress(CertificateNotFound, OperationInProgress):  # there will be another one
+            with suppress(CertificateNotFound, OperationInProgress):  # a new version is being ordered
                 await self.delete(id, revoke=False)
 
     async def _next_in_use(self, id: CertificateId, revoked: CertificateVersion) -> StoredCertificate | None:
-        """Return the newest certificate that an ACME client most likely uses, so that people see that one.
+        """Return the newest version that an ACME client most likely still uses, to be shown as the current one.
 
-        Many clients don't say what they replace, but renew in the last third of a certificate's life.
+        Many clients don't say which certificate they replace, but renew in the last third of its lifetime.
         """
         versions = await self.revocations.read(id)
-        serials = may_be_in_use(versions) - {one.facts.serial for one in versions if _was_due(one.facts, revoked)}
-        return next((one.stored for one in versions if one.facts.serial in serials and not one.facts.destroyed), None)
+        in_use = may_be_in_use(versions)
+        renewed = {version.facts.serial for version in versions if _was_due(version.facts, revoked)}
+        serials = in_use - renewed
+        for version in versions:
+            if version.facts.serial in serials and not version.facts.destroyed:
+                return version.stored
+        return None
 
     async def _replace_revoked(self, id: CertificateId, serial: str, successor: StoredCertificate | None) -> None:
-        """Have another certificate take the place of a revoked one, unless one has; without any, mark that one."""
+        """Replace a revoked current certificate with `successor`, or mark it as revoked if there is no successor."""
         if successor is None and self.base.ring.format() < formats.REVOCATIONS:
             return  # older nodes would lose the mark
 
-        def replaced(present: StoredCertificate) -> StoredCertificate | None:
-            if present.certificate.serial != serial or present.certificate.revoked_at:
+        def apply_replacement(current: StoredCertificate) -> StoredCertificate | None:
+            if current.certificate.serial != serial or current.certificate.revoked_at:
                 return None
             now = milliseconds(self.base.clock.now())
             if successor is None:
-                changed = replace(present.certificate, revoked_at=now)
+                changed = replace(current.certificate, revoked_at=now)
             else:
-                changed = changes.with_edits(successor.certificate, successor.certificate, present.certificate)
-            return attrs.evolve(successor or present, certificate=replace(changed, updated_at=now))
+                changed = changes.with_edits(successor.certificate, successor.certificate, current.certificate)
+            return attrs.evolve(successor or current, certificate=replace(changed, updated_at=now))
 
         with suppress(CertificateNotFound):
-            await self.certificates.rewrite(id, replaced)
+            await self.certificates.rewrite(id, apply_replacement)
 
     async def _revoke_deleted(
         self, id: CertificateId, caller: Token | None, job: Job[None], *, reason: Reason | None
     ) -> None:
-        """Revoke what is still valid of a certificate that was deleted. Raises CertificateNotFound if nothing is."""
-        left = [one.stored for one in await self.revocations.read(id) if one.facts.valid and one.stored is not None]
-        if not left:
+        """Revoke the valid versions of a deleted certificate. Raises CertificateNotFound if there are none."""
+        valid_versions = [
+            version.stored
+            for version in await self.revocations.read(id)
+            if version.facts.valid and version.stored is not None
+        ]
+        if not valid_versions:
             raise CertificateNotFound(id.key)
         if caller is not None:
-            for stored in left:
+            for stored in valid_versions:
                 check_reach(caller, stored.certificate)
         await self._revoke_and_delete(id, job, reason=reason)
 
     async def _restore(self, id: CertificateId, caller: Token, _job: Job[StoredCertificate]) -> StoredCertificate:
-        if (there := self.base.state.certificates.get(id.key)) is not None:
-            raise CertificateExists(id.key) if caller.read_access.covers(there) else CertificateNotFound(id.key)
-        found = await self.deleted(id, caller.read_access)
-        if found.stored is not None:
-            check_reach(caller, found.stored.certificate)
+        existing = self.base.state.certificates.get(id.key)
+        if existing is not None:
+            raise CertificateExists(id.key) if caller.read_access.covers(existing) else CertificateNotFound(id.key)
+        version = await self.deleted(id, caller.read_access)
+        if version.stored is not None:
+            check_reach(caller, version.stored.certificate)
         elif caller.write_access.limited:
             raise CertificateNotFound(id.key)
         authorization = self.certificates.authorization
-        stored = found.stored or await self._read_deleted(id, found.facts.version)
+        stored = version.stored or await self._read_deleted(id, version.facts.version)
         authorization.check(caller, stored.certificate, request_approval=True)
         with authorization.reserve_quota(stored.certificate):
-            return await self._undelete(id, found)
+            return await self._undelete(id, version)
 
     async def _read_deleted(self, id: CertificateId, version: int) -> StoredCertificate:
         """Read a deleted version of which there is no copy. Storage shows it only while it is undeleted."""
@@ -405,11 +427,12 @@ class Removal:
         return stored
 
     async def _undelete(self, id: CertificateId, found: ReadVersion) -> StoredCertificate:
-        store, revocations = self.issuing.store, self.revocations
-        await self.deletions.forget(id)  # one that was left would have the next leader revoke it
+        store = self.issuing.store
+        revocations = self.revocations
+        await self.deletions.forget(id)  # a leftover record would make the next leader revoke it
         stored = await store.undelete(id, found.facts.version)
         serial = revocations.versions.judge(found.facts.version, stored).facts.serial
-        if self.certificates.was_revoked(serial):  # but Vault has not let us destroy it
+        if self.certificates.was_revoked(serial):  # but Vault denied destroying it
             await store.delete(id)
             raise Rejected("the certificate was revoked, so it can't be restored: request a new certificate")
         store.publish(stored)
@@ -425,7 +448,7 @@ class Removal:
 
 
 def _was_due(old: CertificateVersion, new: CertificateVersion) -> bool:
-    """Return whether a certificate was about to be renewed when another one was issued."""
+    """Return True if `old` was about to be renewed when `new` was issued."""
     if old.not_before is None or old.not_after is None or new.not_before is None:
         return False
     return new.not_before > old.not_after - (old.not_after - old.not_before) * _LAST_PART

@@ -83,7 +83,7 @@ class IdentityReports:
 
 @attrs.define(kw_only=True)
 class _Progress:
-    """What is left to read in one scan, so that it continues after a storage outage."""
+    """The remaining work of one scan, kept so that the scan can continue after a storage outage."""
 
     issuers: frozenset[str]
     records: list[CertificateId]
@@ -122,12 +122,14 @@ class IdentityScan:
         await self._drop_settled(progress)
         if not progress.findings and self.base.ring.format() >= formats.VALIDATED_IDENTITIES:
             clean_issuers |= issuers
-        first = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
-        reports.publish(IdentityReport(total=len(progress.findings), findings=first, clean_issuers=clean_issuers))
+        listed_findings = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
+        reports.publish(
+            IdentityReport(total=len(progress.findings), findings=listed_findings, clean_issuers=clean_issuers)
+        )
         return {"findings": len(progress.findings)}
 
     async def _plan(self, issuers: frozenset[str]) -> _Progress:
-        """List what to read. Only storage says which CA has issued the earlier versions (`others`) of a record."""
+        """List the records to read. Only storage knows which CA issued the earlier versions (`others`) of a record."""
         self.base.state.require_loaded()
         certificates = self.base.state.certificates.each()
         records = [record.id async for record in certificates if record.actual_issuer in issuers or record.others]
@@ -158,8 +160,10 @@ class IdentityScan:
         findings = list[IdentityFinding]()
         for version in await self.revocations.read(id):
             if version.stored is not None and version.facts.valid:
-                record_is_gone = version.facts.destroyed and not version.copied
-                findings += _inspect(version.stored, current if record_is_gone else version.stored.certificate, issuers)
+                is_record_destroyed = version.facts.destroyed and not version.copied
+                findings += _inspect(
+                    version.stored, current if is_record_destroyed else version.stored.certificate, issuers
+                )
         return findings
 
     def _note(self, progress: _Progress, findings: Collection[IdentityFinding]) -> None:
@@ -176,7 +180,8 @@ class IdentityScan:
     async def _drop_settled(self, progress: _Progress) -> None:
         """Drop the findings whose certificates have expired or were revoked, here or directly at the CA."""
         in_crl = {name: await self._serials_in_crl(name) for name in {issuer for issuer, _ in progress.findings}}
-        passed, revoked = self.base.clock.passed(), self.revocations.versions.revoked
+        passed = self.base.clock.passed()
+        revoked = self.revocations.versions.revoked
         async for (issuer, serial), finding in Gently(list(progress.findings.items())):
             if finding.expires <= passed or serial in in_crl[issuer] or revoked.has(serial, [issuer]):
                 del progress.findings[issuer, serial]
@@ -203,15 +208,15 @@ def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[
     try:
         identities = unrequested_identities(stored.cert, record.identifiers)
         if identities:
-            facts = describe(stored.cert)
+            cert_info = describe(stored.cert)
             yield IdentityFinding(
                 key=record.key,
                 issuer=issuer,
-                serial=facts.serial,
+                serial=cert_info.serial,
                 identities=listed(identities),
-                expires=facts.not_after,
+                expires=cert_info.not_after,
             )
-    except (*UNREADABLE_X509, InvalidRequest) as error:  # edited by hand
+    except (*UNREADABLE_X509, InvalidRequest) as error:  # edited manually
         _log.info(
             "certificate skipped in the scan for unrequested identities because it can't be parsed. Check manually "
             "that the certificate contains only the names that were requested",
@@ -221,7 +226,8 @@ def _inspect(stored: StoredCertificate, record: Certificate, issuers: frozenset[
 
 
 def schedule_identity_scan(base: Base, revocations: Revocations) -> None:
-    """Have the leader scan, and keep the report when the whole cluster restarts."""
-    scan, leading = IdentityScan(base=base, revocations=revocations), base.duties.leading
+    """Schedule the scan on the leader, and persist its report across a restart of the whole cluster."""
+    scan = IdentityScan(base=base, revocations=revocations)
+    leader_tasks = base.duties.leading
     base.duties.kept.append(_PREFIX)
-    leading.run(within(scan.term, leading.worker(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)))
+    leader_tasks.run(within(scan.term, leader_tasks.worker(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)))

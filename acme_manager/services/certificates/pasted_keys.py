@@ -1,10 +1,10 @@
-"""Removes private keys that people pasted into requests, and that the first release stored with the certificates.
+"""Removes private keys that users pasted into requests, and that the first release stored with the certificates.
 
-Whoever may list a certificate could read such a key, so the certificate is marked until it has another one. New nodes
-leave the keys out of everything that they read (domain/certificate.py); here the leader removes them from storage:
+Anyone allowed to list a certificate could read such a key, so the certificate is flagged until it has a new key. New
+nodes strip the keys from everything that they read (domain/certificate.py). Here the leader removes them from storage:
 
-- from a certificate's secret and its versions, as soon as a comparison with storage finds one, whoever wrote it;
-- from older versions of all others in one search, once no node of a release that accepts them can lead any more.
+- from a certificate's secret and its versions, as soon as reconciliation finds a key, whichever node wrote it;
+- from older versions of all other certificates in one scan, once no node that accepts such keys can become leader.
 """
 
 from __future__ import annotations
@@ -31,12 +31,14 @@ from acme_manager.util.concurrency import Bell, together
 
 _log = structlog.get_logger(__name__)
 
-_TOGETHER, _AT_ONCE = 200, 4  # secrets between two notes of the progress, and read at the same time
+# secrets scanned between two saves of the progress
+_TOGETHER = 200
+_AT_ONCE = 4
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class PastedKeys:
-    """The leader's removal of pasted keys. `bell` rings when there is one to remove."""
+    """Removes pasted private keys from storage, on the leader. `wakeup` is signalled when a key is found."""
 
     base: Base
     audit: Audit
@@ -51,12 +53,12 @@ class PastedKeys:
         return self.base.records(keys.DISCLOSURE, Disclosure)
 
     def found(self, key: str, id: CertificateId) -> None:
-        """Have a pasted key removed from a certificate's secret."""
+        """Schedule the removal of a pasted key from a certificate's secret."""
         self._found[key] = id
         self.bell.ring()
 
     async def run_once(self) -> Mapping[str, int]:
-        """Remove what has been found, and search for more if that was never done. Raises StorageUnavailable."""
+        """Remove the keys found so far, and scan for more if that was never done. Raises StorageUnavailable."""
         if not self._loaded:
             await self._load()
         await self._forget_replaced()
@@ -66,13 +68,13 @@ class PastedKeys:
         return {"removed": removed, "waiting": len(self._found)}
 
     async def _load(self) -> None:
-        """Tell every node of the disclosed keys that are noted in storage."""
+        """Publish the stored key disclosures to all nodes."""
         for disclosure in (await self._disclosures.all()).values():
             self.base.state.disclosures.publish(disclosure.certificate, disclosure)
         self._loaded = True
 
     async def _forget_replaced(self) -> None:
-        """Forget disclosed keys once their certificates have others."""
+        """Remove the disclosures of certificates that now have a different key."""
         for key, disclosure in list(self.base.state.disclosures.items()):
             certificate = self.base.state.certificates.get(key)
             if certificate is not None and not disclosure.is_about(certificate):
@@ -81,27 +83,29 @@ class PastedKeys:
                 _log.info("the certificate's exposed private key has been replaced. No action is needed", key=key)
 
     async def _search(self) -> int:
-        """Search all versions of all certificates, from where an earlier search ended; nothing if one has finished."""
-        place, removed = keys.KEY_SEARCH.at(self.base.prefix), 0
-        noted = await self.base.storage.get(place)
-        progress, version = noted.value or {}, noted.version
+        """Scan all versions of all certificates, resuming an earlier scan. Do nothing if a scan has finished."""
+        progress_path = keys.KEY_SEARCH.at(self.base.prefix)
+        removed = 0
+        progress_entry = await self.base.storage.get(progress_path)
+        progress = progress_entry.value or {}
+        version = progress_entry.version
         if progress.get("done"):
             return 0
-        there = await self.base.storage.list(self.base.prefix, skip=keys.ours_prefix(self.base.prefix))
-        left = [key for key in there if key > progress.get("upto", "")]
+        all_keys = await self.base.storage.list(self.base.prefix, skip=keys.ours_prefix(self.base.prefix))
+        remaining_keys = [key for key in all_keys if key > progress.get("upto", "")]
         _log.info(
             "searching old certificate versions in storage for private keys that were pasted into requests",
-            secrets=len(left),
+            secrets=len(remaining_keys),
         )
-        for start in range(0, len(left), _TOGETHER):
-            batch = left[start : start + _TOGETHER]
+        for start in range(0, len(remaining_keys), _TOGETHER):
+            batch = remaining_keys[start : start + _TOGETHER]
             await together(self._look, batch, at_once=_AT_ONCE)
             removed += await self._remove_found()
             if self._found:
-                return removed  # somebody is working on these certificates: the next round looks again
-            version = await self.base.storage.put(place, {"upto": batch[-1]}, expected=version)
+                return removed  # other jobs are using these certificates: the next run retries
+            version = await self.base.storage.put(progress_path, {"upto": batch[-1]}, expected=version)
         # If Vault denied something, the next process tries everything again, perhaps with a corrected policy.
-        await self.base.storage.put(place, {"upto": ""} if self._denied else {"done": True}, expected=version)
+        await self.base.storage.put(progress_path, {"upto": ""} if self._denied else {"done": True}, expected=version)
         _log.info("finished searching old certificate versions for pasted private keys", removed=removed)
         return removed
 
@@ -111,7 +115,7 @@ class PastedKeys:
             self._found[key] = id
 
     async def _remove_found(self) -> int:
-        """Return from how many secrets keys were removed. Those that somebody is working on are left for later."""
+        """Remove the keys found, and return the number of secrets cleaned. Busy certificates are left for later."""
         removed = 0
         for key, id in tuple(self._found.items()):
             try:
@@ -137,14 +141,15 @@ class PastedKeys:
         if not versions:
             return 0
         await self._mark(id, [value for value in versions.values() if value is not None])
-        newest, noted = await self.base.storage.get(key), 0
+        newest = await self.base.storage.get(key)
+        progress_version = 0
         if newest.value is not None and newest.version in versions:
-            noted = await self._search_again()  # if this process ends here
+            progress_version = await self._search_again()  # in case this process dies here
             await self.base.storage.put(key, without_pasted_keys(newest.value), expected=newest.version)
         await self.revocations.keep_versions(id, newest=False)
         await self.base.storage.destroy(key, sorted(versions))
-        if noted:
-            await self.base.storage.put(keys.KEY_SEARCH.at(self.base.prefix), {"done": True}, expected=noted)
+        if progress_version:
+            await self.base.storage.put(keys.KEY_SEARCH.at(self.base.prefix), {"done": True}, expected=progress_version)
         _log.warning(
             "a private key had been pasted into a certificate's metadata, and has been removed from storage",
             key=id.key,
@@ -160,11 +165,11 @@ class PastedKeys:
         return 1
 
     async def _versions_with_keys(self, key: str, id: CertificateId) -> dict[int, Mapping[str, Any] | None]:
-        """Return the versions that have a pasted key. A deleted one can't be read, and counts like the one before.
+        """Return the versions that contain a pasted key. A deleted version is unreadable and counts as its predecessor.
 
-        What others keep at such a path has no `owner`, and is not ours to change.
+        Secrets that other programs keep at such a path have no `owner`, and are left alone.
         """
-        found: dict[int, Mapping[str, Any] | None] = {}
+        affected: dict[int, Mapping[str, Any] | None] = {}
         has_key = False
         for info in await self.base.storage.versions(key):
             if info.destroyed:
@@ -173,13 +178,15 @@ class PastedKeys:
             if value is not None:
                 has_key = value.get("owner") == id.owner and without_pasted_keys(value) is not value
             if has_key:
-                found[info.version] = value
-        return found
+                affected[info.version] = value
+        return affected
 
     async def _mark(self, id: CertificateId, records: list[Mapping[str, Any]]) -> None:
-        """Note that a certificate's key was disclosed, unless it has another one by now."""
+        """Record that a certificate's key was disclosed, unless the key has been replaced since."""
         certificate = self.base.state.certificates.get(id.key)
-        if certificate is None or key_of(certificate) not in {key_of(certificate_from_json(one)) for one in records}:
+        if certificate is None or key_of(certificate) not in {
+            key_of(certificate_from_json(record)) for record in records
+        }:
             return
         disclosure = Disclosure(
             certificate=id.key, key=key_of(certificate), found_at=milliseconds(self.base.clock.now())
@@ -188,9 +195,9 @@ class PastedKeys:
         self.base.state.disclosures.publish(id.key, disclosure)
 
     async def _search_again(self) -> int:
-        """Have everything searched once more if that was done; return the version of the note, otherwise 0."""
-        place = keys.KEY_SEARCH.at(self.base.prefix)
-        noted = await self.base.storage.get(place)
-        if noted.value and noted.value.get("done"):
-            return await self.base.storage.put(place, {"upto": ""}, expected=noted.version)
+        """If the scan has finished, reset it and return the new version of its progress record. Otherwise return 0."""
+        progress_path = keys.KEY_SEARCH.at(self.base.prefix)
+        progress_entry = await self.base.storage.get(progress_path)
+        if progress_entry.value and progress_entry.value.get("done"):
+            return await self.base.storage.put(progress_path, {"upto": ""}, expected=progress_entry.version)
         return 0

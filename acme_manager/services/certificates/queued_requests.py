@@ -86,7 +86,10 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class QueuedRequests:
-    """All queued requests. Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown."""
+    """Holds certificate requests until they are approved.
+
+    Methods that write raise StorageUnavailable, StorageDenied and OutcomeUnknown.
+    """
 
     def __init__(
         self, base: Base, approvals: Approvals, certificates: Certificates, sessions: Sessions, audit: Audit
@@ -190,13 +193,13 @@ class QueuedRequests:
         if not queued.edited:
             await self._certificates.begin_request(caller, queued.params)
             return
-        present = self._certificates.present(queued.certificate_id, caller)
-        if any(changes.differences(certificate_from_json(queued.edited), present)):
+        current = self._certificates.present(queued.certificate_id, caller)
+        if any(changes.differences(certificate_from_json(queued.edited), current)):
             raise Conflict(
                 "the certificate was edited while the approval was pending, so your change was not applied: review "
                 "the certificate, and make your change again"
             )
-        await self._certificates.begin_update(caller, queued.params, versions={present.version})
+        await self._certificates.begin_update(caller, queued.params, versions={current.version})
 
     def _current_caller(self, queued: QueuedRequest) -> Token:
         """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""

@@ -1,4 +1,4 @@
-"""Reading certificates on any node: their metadata, their text, and the attempts at them."""
+"""Reads certificates on any node: their metadata, PEM text, versions and issuance attempts."""
 
 from __future__ import annotations
 
@@ -24,62 +24,69 @@ from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Gently, together
 
-_PATIENCE = 5.0  # seconds
+_PATIENCE = 5.0
 _AT_ONCE = 4
 _NO_MARKS: Mapping[str, Any] = {}
 _MOST = 10  # versions to show whether or not they are valid
 
 
 class ReadableCertificates:
-    """Everything that changes nothing. `access` limits it to what a caller may see."""
+    """Read-only queries on certificates. `access` limits the results to those that a caller may see."""
 
     def __init__(self, state: State, store: CertificateStore, attempts: Attempts, orders: OpenOrders) -> None:
-        self._state, self._store, self._attempts = state, store, attempts
-        self._orders, self._revocations = orders, orders.revocations
+        self._state = state
+        self._store = store
+        self._attempts = attempts
+        self._orders = orders
+        self._revocations = orders.revocations
 
     async def get(self, id: CertificateId, access: Access = EVERYTHING) -> StoredCertificate:
         """Return a certificate. Raises CertificateNotFound, StorageUnavailable."""
         return await self._store.read(self.find(id, access).id)
 
     async def prepare(self, access: Access) -> None:
-        """Call this before `list` with the access of a token: the first time, it may have much to do."""
+        """Prepare the name index for a token's access. Call this before `list`: the first call can be slow."""
         await self._state.named.prepare(access)
 
     def list(self, access: Access, key: str = "") -> Sequence[Certificate]:
         """Return the metadata of all visible certificates, in the order of their keys, or only of that with `key`."""
         self._state.require_loaded(access.owner)
-        known = self._state.certificates
+        table = self._state.certificates
         if key:
-            one = known.get(key)
-            return [] if one is None or not access.covers(one) else [one]
+            certificate = table.get(key)
+            return [] if certificate is None or not access.covers(certificate) else [certificate]
         if access.limited:
             return self._state.named.find(access)
-        return known.records() if access.owner is None else known.of(access.owner)
+        return table.records() if access.owner is None else table.of(access.owner)
 
     def page(self, access: Access, part: slice) -> tuple[Sequence[Certificate], int]:
-        """Return a part of what `list` returns, and how many there are in all."""
+        """Return a slice of the result of `list`, and the total count."""
         self._state.require_loaded(access.owner)
         if access.owner is not None and not access.limited:
             return self._state.certificates.page(access.owner, part)
-        found = self.list(access)
-        return found[part], len(found)
+        certificates = self.list(access)
+        return certificates[part], len(certificates)
 
     async def covering(self, names: Collection[Identifier], access: Access) -> Sequence[Certificate]:
         """Return the visible certificates that are valid for all of these names, also by a wildcard."""
-        wanted = [{one.value, f"*.{one.value.partition('.')[2]}"} for one in names]
-        visible = Gently(self.list(access) if wanted else ())
-        return [one async for one in visible if not any(map(names_at_once(one.domain, one.san).isdisjoint, wanted))]
+        name_variants = [{name.value, f"*.{name.value.partition('.')[2]}"} for name in names]
+        visible = Gently(self.list(access) if name_variants else ())
+        return [
+            certificate
+            async for certificate in visible
+            if not any(map(names_at_once(certificate.domain, certificate.san).isdisjoint, name_variants))
+        ]
 
     def sees(self, access: Access, key: str) -> bool:
-        """Return whether the certificate with that key is visible or, if there is none, what was requested last."""
-        about = self._state.certificates.get(key)
-        if about is None and (attempts := self._attempts.of(CertificateId.from_key(key))):
+        """Return True if the certificate with that key is visible; without a certificate, its latest request."""
+        certificate = self._state.certificates.get(key)
+        if certificate is None and (attempts := self._attempts.of(CertificateId.from_key(key))):
             with suppress(ValueError):  # written by a node of another version
-                about = attempt_from_json(attempts[0]).request
-        return about is not None and access.covers(about)
+                certificate = attempt_from_json(attempts[0]).request
+        return certificate is not None and access.covers(certificate)
 
     def disclosed(self, one: Certificate) -> bool:
-        """Return whether others may have seen its private key, because somebody pasted that into a request."""
+        """Return True if the private key may have been exposed, because a user pasted it into a request."""
         return self._state.disclosed(one)
 
     def was_revoked(self, serial: str) -> bool:
@@ -88,21 +95,19 @@ class ReadableCertificates:
 
     def was_revoked_under(self, authority: str, serial: str) -> bool:
         """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
-        revoked, names = self._revocations.versions.revoked, self._revocations.revoker.base.issuers.names()
+        revoked = self._revocations.versions.revoked
+        names = self._revocations.revoker.base.issuers.names()
         return revoked.has(serial, [name for name in names if revoked.may_be_signed_by(serial, name, authority)])
 
     def check_key(self, csr: str) -> None:
-        """Raise InvalidRequest for a CSR that older nodes can't read, or whose key others know.
-
-        The latter counts if a certificate was revoked for that.
-        """
+        """Raise InvalidRequest for a CSR that older nodes can't read, or whose key was revoked as compromised."""
         revoker = self._revocations.revoker
         if csr and has_wrong_version(parse_csr(csr).der) and revoker.base.ring.format() < formats.ANY_CSR:
-            told = (
+            message = (
                 "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
                 "standard (version 1) CSR, or upgrade all nodes"
             )
-            raise InvalidRequest(f"invalid 'csr' parameter: {told}", "csr")
+            raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
         self._revocations.versions.revoked.check_key(csr)
 
     def refuse_revoked_key(self, csr: str) -> None:
@@ -110,19 +115,23 @@ class ReadableCertificates:
         self._revocations.versions.revoked.refuse_retired_key(csr)
 
     def marks(self, one: Certificate, access: Access) -> Mapping[str, Any]:
-        """Return what a list adds to a certificate's record to warn of it: mostly nothing."""
+        """Return the warning fields that a listing adds to a certificate's record; usually none."""
         state = self._state
         if not state.disclosures and not state.namesakes.alike:
             return _NO_MARKS
         if state.disclosures.get(one.key) is None and one.key not in state.namesakes.alike:
             return _NO_MARKS
-        marks = {"key_disclosed": self.disclosed(one), "lookalikes": self.lookalikes(one, access)}
-        return {name: value for name, value in marks.items() if value}
+        warnings = {"key_disclosed": self.disclosed(one), "lookalikes": self.lookalikes(one, access)}
+        return {name: value for name, value in warnings.items() if value}
 
     def lookalikes(self, one: Certificate, access: Access) -> Sequence[str]:
-        """Return the names of visible certificates, of the same owner, that people could take for this one's name."""
-        found = self._state.namesakes.of(one.id.key)
-        return [name for name in found if self.sees(access, f"{one.owner}/{name}")] if access.limited else found
+        """Return the names of the owner's other visible certificates that could be confused with this one."""
+        similar_names = self._state.namesakes.of(one.id.key)
+        return (
+            [name for name in similar_names if self.sees(access, f"{one.owner}/{name}")]
+            if access.limited
+            else similar_names
+        )
 
     def number(self, owner: str) -> int:
         """Return how many certificates an owner has."""
@@ -130,21 +139,21 @@ class ReadableCertificates:
 
     def find(self, id: CertificateId, access: Access = EVERYTHING) -> Certificate:
         """Return the metadata of one certificate. Raises CertificateNotFound, also if it is hidden."""
-        found = self._store.metadata(self.locate(id))
-        if not access.covers(found):
-            raise CertificateNotFound(found.id.key)
-        return found
+        certificate = self._store.metadata(self.locate(id))
+        if not access.covers(certificate):
+            raise CertificateNotFound(certificate.id.key)
+        return certificate
 
     def attempts(self, id: CertificateId, access: Access = EVERYTHING) -> Sequence[Mapping[str, Any]]:
-        """Return the latest attempts at a certificate. Raises CertificateNotFound if neither they nor it are there."""
+        """Return the latest issuance attempts. Raises CertificateNotFound if there is no attempt and no certificate."""
         id = self.locate(id)
-        found = self.attempts_within(id, access)
-        if not found:
+        attempts = self.attempts_within(id, access)
+        if not attempts:
             self.find(id, access)
-        return found
+        return attempts
 
     async def chain(self, id: CertificateId) -> Sequence[Link]:
-        """Describe the certificate and its chain, leaf first. Raises what `get` raises."""
+        """Describe the certificate and its chain, leaf first. Raises the errors of `get`."""
         stored = await self.get(id)
         try:
             return describe_chain(Parts.of(stored).fullchain)
@@ -159,27 +168,35 @@ class ReadableCertificates:
         Raises CertificateNotFound, StorageUnavailable, StorageDenied.
         """
         id = self.locate(id)
-        read = await self._revocations.read(id)
-        if not read:
+        read_versions = await self._revocations.read(id)
+        if not read_versions:
             raise CertificateNotFound(id.key)
-        served, found = read[0].facts.serial, [one.facts for one in read]
-        replaced = [one for one in read if one.facts.valid and not one.facts.unrevoked and one.facts.serial != served]
-        soon = await self._orders.revoked_next(id, replaced)
-        found = [replace(one, unrevoked="revocation is in progress") if one.version in soon else one for one in found]
-        return [one for number, one in enumerate(found) if number < _MOST or one.valid]
+        current_serial = read_versions[0].facts.serial
+        versions = [version.facts for version in read_versions]
+        replaced = [
+            version
+            for version in read_versions
+            if version.facts.valid and not version.facts.unrevoked and version.facts.serial != current_serial
+        ]
+        being_revoked = await self._orders.revoked_next(id, replaced)
+        versions = [
+            replace(version, unrevoked="revocation is in progress") if version.version in being_revoked else version
+            for version in versions
+        ]
+        return [version for index, version in enumerate(versions) if index < _MOST or version.valid]
 
     async def versions_of(self, ids: Collection[CertificateId]) -> Sequence[Sequence[CertificateVersion]]:
-        """Return the versions of each certificate; none of one that has just gone. Raises what `versions` raises."""
+        """Return the versions of each certificate; none for a missing one. Raises the errors of `list_versions`."""
 
-        async def read(id: CertificateId) -> Sequence[CertificateVersion]:
+        async def list_or_empty(id: CertificateId) -> Sequence[CertificateVersion]:
             with suppress(CertificateNotFound):
                 return await self.versions(id)
             return ()
 
-        return await together(read, ids, at_once=_AT_ONCE)
+        return await together(list_or_empty, ids, at_once=_AT_ONCE)
 
     async def valid_versions(self, id: CertificateId) -> Sequence[CertificateVersion]:
-        """Return one version of each certificate that is still valid; none if storage takes longer than seconds."""
+        """Return one version for each serial number that is still valid; none if storage is slow or fails."""
         with trio.move_on_after(_PATIENCE), suppress(CertificateNotFound, InvalidRequest, Unavailable):
             return distinct(await self.versions(id))
         return ()
@@ -192,12 +209,12 @@ class ReadableCertificates:
         return stored
 
     def attempts_within(self, id: CertificateId, access: Access) -> Sequence[Mapping[str, Any]]:
-        """Return the latest attempts at a certificate; none if it is out of reach."""
-        within = self.sees(access, id.key) if access.limited else access.owner in {None, id.owner}
-        return self._attempts.of(id) if within else ()
+        """Return the latest issuance attempts of a certificate; none if the caller may not see it."""
+        is_visible = self.sees(access, id.key) if access.limited else access.owner in {None, id.owner}
+        return self._attempts.of(id) if is_visible else ()
 
     def locate(self, id: CertificateId) -> CertificateId:
-        """Return the identity as it is stored: as given, else in the spelling that new certificates get."""
+        """Return the ID as it is stored: as given if that exists, else in the spelling that new certificates get."""
         if id.name or self._state.certificates.get(id.key) is not None:
             return id
         return replace(id, domain=as_stored(bare_name(id.domain)))

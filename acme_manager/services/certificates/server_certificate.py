@@ -1,4 +1,4 @@
-"""A certificate for this server itself: the leader orders it, it is renewed like all others, and every node uses it."""
+"""The server's own TLS certificate: ordered by the leader, renewed like any other, and loaded by every node."""
 
 from __future__ import annotations
 
@@ -32,19 +32,20 @@ from acme_manager.util.concurrency import Bell
 _log = structlog.get_logger(__name__)
 
 _OWN = f"{OWNER}/"
-_PAUSES = Pauses(2.0, 300.0, growth=5.0)  # after an order that no CA has refused
-_LEFT = 1.0  # seconds: there is no certificate yet, so it is tried as often as `backoff` finds right
-_RETRY = 5.0  # seconds after storage did not answer
+_PAUSES = Pauses(2.0, 300.0, growth=5.0)  # after a failure other than a rejection by the CA
+_LEFT = 1.0  # there is no certificate yet, so retry as often as `backoff` allows
+_RETRY = 5.0  # after a storage failure
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class OwnCertificate:
-    """One of them. `wanted` is what is requested, which always has a name; None: nothing at the moment.
+    """Orders and loads a TLS certificate that the server itself uses.
 
-    It has an issuer only if somebody has chosen that.
+    `desired_params` returns the request, or None if no certificate is needed now. The request always has a name, and
+    has an issuer only if one was chosen explicitly.
     """
 
-    purpose: str  # whose certificate it is, for the log
+    purpose: str  # what the certificate is used for, for the log
     state: State
     settings: Settings
     certificates: Certificates
@@ -63,32 +64,30 @@ class OwnCertificate:
     )
 
     def wants_changed(self) -> None:
-        """Look again now at what is wanted."""
+        """Wake the load and order loops, so that they read `desired_params` again."""
         self._news.ring()
         self._wishes.ring()
 
     async def follow(self) -> None:
         """Load the certificate whenever it has changed. Never returns."""
-        used, told = (
-            "",
-            Told(
-                _log,
-                "the server's own TLS certificate could not be loaded; loading will be retried. If this repeats, fix "
-                "the cause given in the error field",
-            ),
+        loaded_fingerprint = ""
+        load_error_log = Told(
+            _log,
+            "the server's own TLS certificate could not be loaded; loading will be retried. If this repeats, fix "
+            "the cause given in the error field",
         )
         await self.state.loaded.wait()
         with self.state.certificates.watched_by(lambda key: self._news.ring() if key.startswith(_OWN) else None):
             while True:
-                present = self._present()
-                if present is None or present.fingerprint == used:
+                current = self._present()
+                if current is None or current.fingerprint == loaded_fingerprint:
                     await self._news.wait()
                     continue
                 try:
-                    stored = await self.certificates.get(present.id)
+                    stored = await self.certificates.get(current.id)
                     await self.use(stored)
-                    used = stored.certificate.fingerprint
-                    told.over()
+                    loaded_fingerprint = stored.certificate.fingerprint
+                    load_error_log.over()
                     _log.info(
                         "the server's own TLS certificate was loaded",
                         purpose=self.purpose,
@@ -96,51 +95,56 @@ class OwnCertificate:
                         expires=stored.certificate.expires,
                     )
                 except (AcmeManagerError, OSError, ValueError) as error:
-                    told.say(error, purpose=self.purpose)
-                if present.fingerprint != used:  # or storage is behind the nodes
+                    load_error_log.say(error, purpose=self.purpose)
+                if current.fingerprint != loaded_fingerprint:  # or storage is behind the nodes
                     await trio.sleep(_RETRY)
 
     async def order(self) -> None:
-        """As the leader, order the certificate if there is none, or another one if it has to be different.
+        """As the leader, order the certificate if it is missing, or reissue it if the request has changed.
 
-        Never returns: renewals are like all others.
+        Never returns. Regular renewals are left to the renewal scheduler.
         """
-        pauses, failures = iter(_PAUSES), 0
+        delays = iter(_PAUSES)
+        failures = 0
         try:
             while True:
                 try:
                     await self._order()
                 except AcmeManagerError as error:
-                    pause = next(pauses)
-                    if isinstance(error, IssuanceFailed) and error.problem:  # CAs count what they have refused
+                    delay = next(delays)
+                    if isinstance(error, IssuanceFailed) and error.problem:  # CAs rate-limit failed orders
                         failures += 1
-                        pause = backoff(failures, _LEFT, error.retry_after, OWNER)
-                    self._trouble.say(error, purpose=self.purpose, retry_in=pause)
+                        delay = backoff(failures, _LEFT, error.retry_after, OWNER)
+                    self._trouble.say(error, purpose=self.purpose, retry_in=delay)
                 else:
                     self._trouble.over()
-                    pauses, failures, pause = iter(_PAUSES), 0, _PAUSES.most  # somebody may delete it
-                with trio.move_on_after(pause):
+                    # keep checking: a user may delete the certificate
+                    delays = iter(_PAUSES)
+                    failures = 0
+                    delay = _PAUSES.most
+                with trio.move_on_after(delay):
                     await self._wishes.wait()
         finally:
-            self._trouble.reason = ""  # the next leader finds out for itself
+            self._trouble.reason = ""  # the next leader detects the error itself
 
     async def look(self) -> Findings:
-        """Return a part of `/ready`, which is there only if the certificate can't be ordered."""
+        """Return a finding for `/ready` if the certificate can't be ordered, otherwise nothing."""
         params = self.wanted()
         if not self._trouble.reason or params is None:
             return {}
         return {f"certificate {params.domain}": self._trouble.reason}
 
     async def _order(self) -> None:
-        params, present = self.wanted(), self._present()
+        params = self.wanted()
+        current = self._present()
         if params is None:
             return
-        params = attrs.evolve(params, issuer=params.issuer or self.settings.issuer_for(present))
-        if present is None:
+        params = attrs.evolve(params, issuer=params.issuer or self.settings.issuer_for(current))
+        if current is None:
             await self.certificates.request(SERVER, params)
-        elif not _fits(present, params):
-            kept = {name: getattr(present, name) for name in (*EDITED, "profile", "key_type")}
-            await self.certificates.update(SERVER, attrs.evolve(params, **kept))
+        elif not _fits(current, params):
+            preserved_fields = {name: getattr(current, name) for name in (*EDITED, "profile", "key_type")}
+            await self.certificates.update(SERVER, attrs.evolve(params, **preserved_fields))
 
     def _present(self) -> Certificate | None:
         params = self.wanted()
@@ -148,8 +152,8 @@ class OwnCertificate:
 
 
 def _fits(present: Certificate, params: CertificateParams) -> bool:
-    """Return whether a certificate is from that CA, and for these names and this key. People may change the rest."""
+    """Return True if a certificate has the requested issuer, names and key. Users may change its other fields."""
     names = {parse_identifier(params.domain), *parse_san(params.san)}
-    same = not params.csr or (bool(present.csr) and same_key(present.csr, params.csr))
-    from_there = params.issuer in {present.issuer, present.next_issuer}  # it may have been moved
-    return same and from_there and set(present.identifiers) == names
+    has_same_key = not params.csr or (bool(present.csr) and same_key(present.csr, params.csr))
+    has_same_issuer = params.issuer in {present.issuer, present.next_issuer}  # it may be moving to another issuer
+    return has_same_key and has_same_issuer and set(present.identifiers) == names

@@ -1,4 +1,4 @@
-"""Makes the parts of this package, and says what a node does with them by itself."""
+"""Creates the certificate services and registers their background tasks."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from acme_manager.services.orders.issuing import Issuing
 from acme_manager.services.revocation.revocation import Revoker
 from acme_manager.services.runtime.dependencies import Base
 
-_INTERVAL = 60.0  # seconds; a run with nothing to do reads one record or folder
-_SOON = 10.0  # seconds; a run with nothing to do costs nothing
+_INTERVAL = 60.0  # a run with nothing to do reads one record or folder
+_SOON = 10.0  # a run with nothing to do costs nothing
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CertificateServices:
-    """Single certificates."""
+    """The services that act on individual certificates."""
 
     authorization: Authorization
     certificates: Certificates
@@ -42,23 +42,23 @@ class CertificateServices:
 def make_certificates(
     base: Base, issuing: Issuing, limits: LimitServices, access: AccessServices, audit: Audit
 ) -> CertificateServices:
-    """Make the actions on certificates, on top of the path of an order."""
-    leading = base.duties.leading
+    """Create the certificate services on top of the issuance service."""
+    leader_tasks = base.duties.leading
     orders = issuing.open_orders
     authorization = Authorization(base=base, approvals=access.approvals, open_order_keys=orders.records.keys)
     certificates = Certificates(issuing, limits.rate_limits, authorization)
     pasted_keys = PastedKeys(base=base, audit=audit, revocations=orders.revocations)
     shared_names = SharedNames(base=base, audit=audit, renamed=issuing.store.renamed)
-    leading.every(_SOON, "shared names", shared_names.run_once)
-    leading.every(_INTERVAL, "pasted keys", pasted_keys.run_once, pasted_keys.bell)
-    leading.every(_INTERVAL, "left TXT records", orders.left_records.run_once, base.solvers.records.left_more)
+    leader_tasks.every(_SOON, "shared names", shared_names.run_once)
+    leader_tasks.every(_INTERVAL, "pasted keys", pasted_keys.run_once, pasted_keys.bell)
+    leader_tasks.every(_INTERVAL, "left TXT records", orders.left_records.run_once, base.solvers.records.left_more)
     schedule_identity_scan(base, orders.revocations)
     removal = Removal(base=base, certificates=certificates, issuing=issuing)
-    leading.every(_INTERVAL, "deletions", removal.finish_deletions)
-    leading.every(_INTERVAL, "cut-off revocations", removal.finish_revocations)
+    leader_tasks.every(_INTERVAL, "deletions", removal.finish_deletions)
+    leader_tasks.every(_INTERVAL, "cut-off revocations", removal.finish_revocations)
     queued_requests = QueuedRequests(base, access.approvals, certificates, access.sessions, audit)
     base.duties.loaders.append(queued_requests.load)
-    leading.every(_INTERVAL, "approvals", queued_requests.run_once, access.approvals.changed)
+    leader_tasks.every(_INTERVAL, "approvals", queued_requests.run_once, access.approvals.changed)
     return CertificateServices(
         authorization=authorization,
         certificates=certificates,
@@ -74,8 +74,9 @@ def make_certificates(
 
 
 def make_cleanup(base: Base, revoker: Revoker, reports: Reports) -> Cleanup:
-    """Make clean-up; without `-cleanup` it only runs when somebody asks."""
-    context, flags = base.context, base.context.flags
+    """Create the storage cleanup. It is scheduled only with `-cleanup`; otherwise it is available on demand."""
+    context = base.context
+    flags = base.context.flags
     cleanup = Cleanup(
         base=base,
         survey=StorageSurvey(

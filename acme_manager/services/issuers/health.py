@@ -52,7 +52,8 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
                 "valid beyond that date: renew the CA certificate"
             )
         if self.withdrawn:
-            names, number = ", ".join(f"'{name}'" for name in sorted(self.withdrawn)), sum(self.withdrawn.values())
+            names = ", ".join(f"'{name}'" for name in sorted(self.withdrawn))
+            number = sum(self.withdrawn.values())
             whose = "1 certificate can't be" if number == 1 else f"{number} certificates can't be"
             yield f"the CA no longer offers the profile {names}: {whose} renewed until you choose another profile"
 
@@ -72,10 +73,8 @@ class IssuerFindings:
     def __init__(self, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
         self._findings: dict[str, IssuerFinding] = {}
-        gauge, told = (
-            partial(Gauge, registry=registry),
-            "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used",
-        )
+        gauge = partial(Gauge, registry=registry)
+        told = "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used"
         self._gauge = gauge("acme_manager_issuer_config_error", told, ["issuer"])
         told = "Certificates with a profile that the CA no longer offers, so that they can't be renewed"
         self._withdrawn = gauge("acme_manager_issuer_withdrawn_profile_certificates", told, ["issuer"])
@@ -93,7 +92,9 @@ class IssuerFindings:
 
         `needs` are fields of IssuerFinding.
         """
-        at, before, ok = self._clock.now(), self._findings.get(issuer), error is None
+        at = self._clock.now()
+        before = self._findings.get(issuer)
+        ok = error is None
         finding = IssuerFinding(
             error="" if error is None else str(error),
             cause=_runbook_key(error),

@@ -48,7 +48,9 @@ class Issuers:
         http_solver: Callable[[str, HttpStoreConfig | None], Solver],
         dns_solver: Callable[[str, str], Solver],  # takes a dns_challenge and an owner
     ) -> None:
-        self._issuers, self._http_solver, self._dns_solver = issuers, http_solver, dns_solver
+        self._issuers = issuers
+        self._http_solver = http_solver
+        self._dns_solver = dns_solver
 
     def names(self) -> list[str]:
         """Return the configured names, sorted."""
@@ -125,7 +127,8 @@ class Issuers:
         try:
             return self._issuers[name]
         except KeyError:
-            known, near = " ".join(self.names()), did_you_mean(name, self.names())
+            known = " ".join(self.names())
+            near = did_you_mean(name, self.names())
             raise InvalidRequest(f"invalid issuer '{name}' must be one of [{known}]{near}", "issuer") from None
 
 
@@ -171,8 +174,10 @@ class IssuerKeeper:
         closed: Callable[[str], None],
     ) -> None:
         self.issuers = issuers
-        self._nursery, self._open = nursery, open
-        self._replaced, self._closed = replaced, closed
+        self._nursery = nursery
+        self._open = open
+        self._replaced = replaced
+        self._closed = closed
         self._held: dict[str, _Held] = {}
 
     async def start(self, config: Config) -> None:

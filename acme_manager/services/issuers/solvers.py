@@ -145,7 +145,9 @@ class _SharedChallenges:
     name = ""  # in the configuration
 
     def __init__(self, shared: SharedMap, leads: Callable[[], bool]) -> None:
-        self._shared, self._leads, self._waiting = shared, leads, 0
+        self._shared = shared
+        self._leads = leads
+        self._waiting = 0
 
     async def _find(self, key: str) -> bytes | None:
         """Return the value of a key.
@@ -209,7 +211,8 @@ class _SharedChallenges:
 class HttpChallenges(_SharedChallenges):
     """A Solver for http-01 (RFC 8555 section 8.3)."""
 
-    type, name = "http-01", BUILTIN
+    type = "http-01"
+    name = BUILTIN
 
     async def answer(self, token: str) -> str:
         """Return the key authorization for a token. Raises ChallengeNotFound."""

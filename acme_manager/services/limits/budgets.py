@@ -41,7 +41,8 @@ class Budgets:
     """One ledger per issuer. Any node may read them; only the leader spends."""
 
     def __init__(self, settings: Settings, shared: SharedMap, clock: Clock) -> None:
-        self.settings, self._clock = settings, clock
+        self.settings = settings
+        self._clock = clock
         self._entries = Entries(shared, "budget/", _read_time, lambda at: at.isoformat().encode())
         self._ledgers: dict[str, dict[str, datetime]] = {}
         self._swept = datetime.min.replace(tzinfo=UTC)
@@ -125,7 +126,9 @@ class Budgets:
 
     def refused(self, issuer: str, identifiers: Iterable[Identifier], error: AcmeManagerError) -> None:
         """Learn from a CA's answer to an order: how long to leave it alone, and which names failed validation."""
-        names, at, ledger = tuple(identifiers), self._clock.now(), self.ledger(issuer)
+        names = tuple(identifiers)
+        at = self._clock.now()
+        ledger = self.ledger(issuer)
         if isinstance(error, BudgetSpent) or not isinstance(error, IssuanceFailed):
             return  # the CA was not asked, or did not answer
         if paused_names(error.problem):  # waiting does not help: once a person has unpaused them, they can be ordered
@@ -292,7 +295,8 @@ def _latest(limits: Limits, at: datetime) -> Mapping[str, datetime]:
 
 
 def _level(bucket: Bucket, limits: Limits, ledger: Ledger, at: datetime) -> Level:
-    limit, full_at = limits.of(bucket.kind), ledger.get(bucket.key, at)
+    limit = limits.of(bucket.kind)
+    full_at = ledger.get(bucket.key, at)
     assert limit is not None
     wait = limit.wait(full_at, at)
     return Level(
@@ -329,8 +333,10 @@ class BudgetCollector(Collector):
         )
         at = self._budgets.now()
         for name in self._budgets.settings.issuers:
-            limits, ledger = self._budgets.limits(name), self._budgets.ledger(name)
-            last, latest = dict[str, datetime](), _latest(limits, at)
+            limits = self._budgets.limits(name)
+            ledger = self._budgets.ledger(name)
+            last = dict[str, datetime]()
+            latest = _latest(limits, at)
             for key, full_at in ledger.items():  # the emptiest bucket of each kind is full again last
                 kind = key.partition("/")[0]
                 if full_at <= latest.get(kind, at):

@@ -90,9 +90,11 @@ def limit_of(token: Token, general: RequestLimit) -> RequestLimit:
 def spend(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datetime) -> Usage:
     """Count one more order. Raises RateLimited if the window is full."""
     if usage is None or usage.is_over(limit.window, at):
-        start, count = milliseconds(at), 0
+        start = milliseconds(at)
+        count = 0
     else:
-        start, count = usage.window_start_at, usage.request_count
+        start = usage.window_start_at
+        count = usage.request_count
         if count >= limit.max_requests:
             seconds = max(1, math.ceil((usage.end(limit.window) - at).total_seconds()))
             whose = (
@@ -132,7 +134,10 @@ class RateLimits:
     def __init__(self, base: Base, progress: IssuanceProgress) -> None:
         context = base.context
         self._counts = Entries(base.ring, PREFIX, Usage)
-        self._state, self._progress, self._clock, self._settings = base.state, progress, context.clock, context.settings
+        self._state = base.state
+        self._progress = progress
+        self._clock = context.clock
+        self._settings = context.settings
         self._blocked = Counter(
             "acme_manager_rate_limit_blocked",
             "Number of requests that this node rejected as the leader because of common.rate_limit_*, a token's rate "
@@ -150,7 +155,8 @@ class RateLimits:
         spent = self._with_one_more(caller, wanted)
         for one in spent:
             self._counts.put(one.id.key, one)
-        steps, refused = set[Step](), False
+        steps = set[Step]()
+        refused = False
         try:
             with self._progress.watched_by(lambda _, step: steps.add(step), wanted.id):
                 yield
@@ -192,7 +198,8 @@ class RateLimits:
 
     async def forget_expired(self) -> None:
         """As the leader, remove counts that no longer limit any token of their owner. Raises NotLeader, NoQuorum."""
-        at, general = self._clock.now(), self._limit()
+        at = self._clock.now()
+        general = self._limit()
         longest: dict[str, float] = {}  # longest window of each owner's tokens, in seconds
         for token in [token for _, token in self._state.tokens.items()]:
             longest[token.username] = max(limit_of(token, general).window, longest.get(token.username, 0))
@@ -204,7 +211,8 @@ class RateLimits:
         Renewals take nothing from a team, whoever orders them: ACME clients do so themselves. An order that
         replaces a leaked key is never held up by the limit for the certificate.
         """
-        present, weekly = self._state.certificates.get(wanted.id.key), self._state.team(wanted.owner).orders_a_week
+        present = self._state.certificates.get(wanted.id.key)
+        weekly = self._state.team(wanted.owner).orders_a_week
         limits = dict[CertificateId, RequestLimit]()
         if self._settings.common.rate_limit_enabled and not (present and self._needs_new_key(present)):
             limits[wanted.id] = limit_of(caller, self._limit())

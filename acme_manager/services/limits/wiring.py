@@ -20,7 +20,9 @@ class LimitServices:
 
 def make_limits(base: Base, progress: IssuanceProgress) -> LimitServices:
     """Make what counts orders."""
-    context, ring, duties = base.context, base.ring, base.duties
+    context = base.context
+    ring = base.ring
+    duties = base.duties
     budgets = Budgets(context.settings, ring, context.clock)
     context.registry.register(BudgetCollector(budgets))
     rate_limits = RateLimits(base, progress)

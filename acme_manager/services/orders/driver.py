@@ -46,7 +46,9 @@ _GLANCE = 10.0  # seconds that callers wait at most if the CA asks for more time
 _LAST = 1.0  # seconds for the last look before their time is up
 _UNSAID = 5.0  # seconds until we ask again after a request without an answer
 _HOUR = 3600.0  # the longest pause between looks, and the longest time without a usable answer
-_ABSENCE, _LOOK = 3600.0, 0.25  # seconds that an order waits for its ACME client, and between two looks
+# seconds that an order waits for its ACME client, and between two looks
+_ABSENCE = 3600.0
+_LOOK = 0.25
 _GIVE_WAY = 10.0  # seconds after which it ends if another certificate needs the order
 
 
@@ -82,7 +84,8 @@ class Order:
     @property
     def request(self) -> OrderRequest:
         """What that CA is asked for, within the lifetimes that are configured for it."""
-        request, config = self.record.request, self.settings.issuers.get(self.issuer)
+        request = self.record.request
+        config = self.settings.issuers.get(self.issuer)
         if config is None:
             return request
         return attrs.evolve(request, days=days_to_request(request.days, config.default_days, config.max_days))
@@ -105,7 +108,10 @@ class Order:
         Raises IssuanceTimedOut or IssuerUnavailable once its time is up. The next request resumes the order, or places
         another after the longest time: some CAs never finish one.
         """
-        self._time, self._slot, self._stage, self._alone = trio.CancelScope(), slot, "", False
+        self._time = trio.CancelScope()
+        self._slot = slot
+        self._stage = ""
+        self._alone = False
         self._begin()
         with self._time:
             async with background(self._let_dns_take_its_time):
@@ -196,7 +202,8 @@ class OrderAtCa:
 
     async def issue(self, left: PlacedOrder) -> IssuedChain:
         """Have a certificate issued, by the order that an earlier process has left if that is of use."""
-        order, issuer = self.order, self.issuer
+        order = self.order
+        issuer = self.issuer
         with issuer.counted():
             try:
                 # Renewals and resumed orders use a stored CSR, which an earlier release may have accepted unchecked.
@@ -241,7 +248,8 @@ class OrderAtCa:
 
     async def _prove(self, placed: CaOrder, old: Sequence[Trace]) -> CaOrder:
         """Present the challenges until the CA has validated the names. What will be visible is noted before."""
-        issuer, order = self.issuer, self.order
+        issuer = self.issuer
+        order = self.order
         challenges = await issuer.challenges(placed, order.request, self.solver.type, order.until)
         try:
             traces = tuple(await self.solver.plan(challenges)) if challenges else ()
@@ -261,7 +269,8 @@ class OrderAtCa:
 
     async def _validate(self, placed: CaOrder, missing: Sequence[Challenge]) -> CaOrder:
         """Have the CA look at the last challenges, until there is something else to do."""
-        issuer, order = self.issuer, self.order
+        issuer = self.issuer
+        order = self.order
         while True:
             placed = await issuer.answer(placed, missing, order.until)
             placed = await self._watch(placed, trio.current_time() + _DOUBT)
@@ -274,9 +283,12 @@ class OrderAtCa:
 
     async def _validate_some(self, placed: CaOrder, challenges: Sequence[Challenge]) -> CaOrder:
         """Have the CA look at these challenges until it has validated them; others are still to come."""
-        issuer, order, patience = self.issuer, self.order, Patience(self.order, self.order.until - _LAST)
+        issuer = self.issuer
+        order = self.order
+        patience = Patience(self.order, self.order.until - _LAST)
         these = tuple(one.authorization for one in challenges)
-        placed, pending = await issuer.answer(placed, challenges, order.until), challenges
+        placed = await issuer.answer(placed, challenges, order.until)
+        pending = challenges
         while pending and isinstance(what := next_step(placed, trio.current_time()), WaitUntil):
             await patience.pause(what.at - trio.current_time())
             async with patience.asking():
@@ -334,7 +346,8 @@ class OrderAtCa:
             await trio.sleep(_LOOK)
 
     async def _collect(self, placed: CaOrder) -> IssuedChain:
-        now, order = trio.current_time(), self.order
+        now = trio.current_time()
+        order = self.order
         patience = Patience(order, min(now + order.patience, order.until - _LAST))
         placed = replace(placed, answered=True, finalized=True)
         while True:
@@ -395,7 +408,8 @@ class Patience:
         with trio.move_on_at(self.limit):
             try:
                 yield
-                self._heard, self._again = trio.current_time(), _UNSAID
+                self._heard = trio.current_time()
+                self._again = _UNSAID
                 return
             except IssuerUnavailable as error:
                 if trio.current_time() - self._heard > _HOUR:
@@ -414,7 +428,8 @@ class Patience:
         await self._wait(max(wait, self.spent / 10))
 
     async def _wait(self, wait: float) -> None:
-        wait, left = min(wait, _HOUR), self.limit - trio.current_time()
+        wait = min(wait, _HOUR)
+        left = self.limit - trio.current_time()
         if 2 * _LAST < left <= wait:
             # Some CAs ask for more time than they take: look once more while the callers are there.
             self.limit = trio.current_time() + min(left, _GLANCE)

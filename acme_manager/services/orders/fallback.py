@@ -60,7 +60,8 @@ class Fallback:
         cause = classify(error)
         if not cause.elsewhere and (wanted.csr or not _is_about_csr(error)):
             return None
-        own, former = wanted.next_issuer, wanted.issuer if wanted.moved_to else None
+        own = wanted.next_issuer
+        former = wanted.issuer if wanted.moved_to else None
         config = self.base.context.settings.issuers.get(own)
         for name in (own, *(config.fallback if config else ())):
             if name in tried or name == former:
@@ -119,10 +120,8 @@ class Fallback:
 
     async def _forbidding(self, ordered: Certificate, until: float) -> str:
         """Return which CAA record forbids a certificate, and what to change; empty if we see none that does."""
-        facts, method = (
-            await self.base.issuers.get(ordered.issuer).facts(until),
-            self.base.issuers.solver_for(ordered).type,
-        )
+        facts = await self.base.issuers.get(ordered.issuer).facts(until)
+        method = self.base.issuers.solver_for(ordered).type
         for name, one in (await judge_caa(self._lookup, facts, ordered.identifiers, method)).items():
             if one.allowed is False:
                 told = f"issuer '{ordered.issuer}': CAA records do not allow this CA to issue for {name}"
@@ -152,7 +151,8 @@ class Fallback:
         """
         facts = await self.base.issuers.get(name).facts(until)
         found = _in_terms_of(facts, replace(wanted, issuer=name))
-        chosen, method = name == wanted.moved_to, self.base.issuers.solver_for(found).type
+        chosen = name == wanted.moved_to
+        method = self.base.issuers.solver_for(found).type
         for one, verdict in (await judge_caa(self._lookup, facts, found.identifiers, method)).items():
             if not (chosen if verdict.allowed is None else verdict.allowed):
                 raise IssuanceFailed(

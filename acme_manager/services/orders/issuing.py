@@ -189,7 +189,8 @@ class Issuing:
             return None
         same = changes.comparable(left.certificate) == changes.comparable(wanted)
         if current is not None and (edited := await self._edited(left, current, version)) is not None:
-            wanted, left = edited.certificate if same else wanted, edited
+            wanted = edited.certificate if same else wanted
+            left = edited
         match fate(left, wanted, version, gone=current is None):
             case Fate.SETTLE:
                 await self.open_orders.settle(left)
@@ -225,10 +226,12 @@ class Issuing:
         heeded: tuple[str, ...],
         revoke: Reason | None,
     ) -> OrderRecord:
-        csr, private_key = parse_csr(wanted.csr).der if wanted.csr else b"", ""
+        csr = parse_csr(wanted.csr).der if wanted.csr else b""
+        private_key = ""
         if not csr:
             key = await self.key_reuse.key_for(wanted, current, revoke)
-            csr, private_key = make_csr(key, wanted.identifiers), key_to_pem(key)
+            csr = make_csr(key, wanted.identifiers)
+            private_key = key_to_pem(key)
         return OrderRecord(
             certificate=wanted,
             csr=csr,
@@ -265,7 +268,9 @@ class Issuing:
 
     async def _order_at_ca(self, order: Order) -> IssuedChain:
         record = order.record
-        wanted, ordered, placed = record.certificate, record.ordered, record.order
+        wanted = record.certificate
+        ordered = record.ordered
+        placed = record.order
         solver = self.base.issuers.solver_for(ordered)
         if placed.url:
             copy = self.spool.load(wanted.id, placed.url)
@@ -300,7 +305,8 @@ class Issuing:
 
     async def _validate_copy(self, record: OrderRecord, chain: str) -> None:
         """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
-        request, issuer = record.request, record.ordered.issuer
+        request = record.request
+        issuer = record.ordered.issuer
         private_ca = self.base.issuers.is_private_ca(issuer)
         try:
             validate_certificate(
@@ -372,8 +378,10 @@ class Issuing:
         )
 
     async def _keep(self, order: Order, issued: IssuedChain) -> StoredCertificate:
-        record, url = order.record, order.record.order.url
-        id, stored = record.certificate.id, self._as_stored(record, issued)
+        record = order.record
+        url = order.record.order.url
+        id = record.certificate.id
+        stored = self._as_stored(record, issued)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
         async def outdated() -> tuple[StoredCertificate, int]:

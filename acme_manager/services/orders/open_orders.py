@@ -168,7 +168,9 @@ class OpenOrders:
         """
         if not self._may_revoke(record):
             return
-        id, reason, state = record.certificate.id, record.revoke, self.base.state
+        id = record.certificate.id
+        reason = record.revoke
+        state = self.base.state
         found, _ = await self.store.read_version(id, record.expected)
         old = None if found is None else found.certificate
         if reason is None and old is not None:

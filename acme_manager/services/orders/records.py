@@ -92,7 +92,9 @@ class OrderRecords:
     """
 
     def __init__(self, storage: Storage, prefix: str, format: Callable[[], int]) -> None:
-        self._storage, self._prefix, self._format = storage, prefix, format
+        self._storage = storage
+        self._prefix = prefix
+        self._format = format
         self._versions: dict[str, int] = {}  # of the records that this process has read or written, by key
 
     async def write(self, record: OrderRecord) -> None:
@@ -142,7 +144,8 @@ class OrderRecords:
         self._versions.clear()
         for key in await self._storage.list(keys.ORDER.at(self._prefix)):
             found = await self._storage.get(key)
-            value, self._versions[key] = found.value, found.version
+            value = found.value
+            self._versions[key] = found.version
             try:
                 if value is not None:
                     records.append(_from_json(value))
@@ -220,7 +223,8 @@ def _from_json(value: Mapping[str, Any]) -> OrderRecord:
 
 
 def _stand_in(value: Mapping[str, Any], certificate: Certificate) -> Certificate | None:
-    whole, changes = value.get("order_stand_in"), value.get("order_instead")
+    whole = value.get("order_stand_in")
+    changes = value.get("order_instead")
     if whole:
         return certificate_from_json(whole)
     return certificate_from_json({**certificate_to_json(certificate), **changes}) if changes else None

@@ -28,7 +28,9 @@ def make_issuing(
     acme_clients: AcmeClients,
 ) -> Issuing:
     """Make the path of an order."""
-    context, storage, prefix = base.context, base.storage, base.prefix
+    context = base.context
+    storage = base.storage
+    prefix = base.prefix
     store = CertificateStore(storage, base.state, prefix, revocations.with_others, before_new)
     return Issuing(
         base=base,

@@ -69,7 +69,8 @@ class HouseCa:
         wanted = {one.engine for one in config.issuers.values() if one.type == VAULT_PKI}
         if config.embedded is None or not wanted:
             return {}
-        records, now = house_ca(self._base.storage, self._base.prefix), self._base.clock.now()
+        records = house_ca(self._base.storage, self._base.prefix)
+        now = self._base.clock.now()
         known, version = await records.get()
         if (bundle := with_successor(known or "", now, config.crl_base_url)) != known:
             await records.put(bundle, expected=version)
@@ -153,14 +154,17 @@ async def _default_of(engine: PkiEngine) -> str:
 
 async def ending_lists(base: Base) -> Findings:
     """Look whether such a list ends soon."""
-    found, now = dict[str, str](), base.clock.now()
+    found = dict[str, str]()
+    now = base.clock.now()
     if all(one.type != VAULT_PKI for one in base.context.settings.issuers.values()):
         return found
     for one in await CaRecords(base.storage, base.prefix).offline_root_crls():
         crl = x509.load_pem_x509_crl(one.encode())
-        begin, end = crl.last_update_utc, crl.next_update_utc
+        begin = crl.last_update_utc
+        end = crl.next_update_utc
         if end and (end <= now or ends_soon(begin, end, now)):
-            name, command = crl.issuer.rfc4514_string(), "acme-manager-server storage ca-signed root.crl"
+            name = crl.issuer.rfc4514_string()
+            command = "acme-manager-server storage ca-signed root.crl"
             told = (
                 f"the CRL of the offline root {name} expires on {end:%-d %b %Y}, and services then refuse all clients"
             )

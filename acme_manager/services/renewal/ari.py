@@ -56,7 +56,9 @@ _RARELY = timedelta(hours=6)  # the longest pause after errors, and how often to
 _PAUSES = Pauses(60.0, _RARELY.total_seconds())
 
 
-_MANY, _AT_A_TIME = 10, 3600.0  # windows that a CA moves ahead, and the seconds in which that is about more than one
+# windows that a CA moves ahead, and the seconds in which that is about more than one
+_MANY = 10
+_AT_A_TIME = 3600.0
 _TOLD_FOR = 86400.0  # seconds after the last of them
 
 
@@ -98,7 +100,10 @@ class AriPolling:
     def __init__(
         self, state: State, store: CertificateStore, issuers: Issuers, clock: Clock, moved: Callable[[str], None]
     ) -> None:
-        self._state, self._store, self._issuers, self._clock = state, store, issuers, clock
+        self._state = state
+        self._store = store
+        self._issuers = issuers
+        self._clock = clock
         self._moved = moved  # is called for each window that a CA moves ahead
         self._began = clock.now()
         self.asked = AtEachCa(lambda _issuer: _AT_ONCE)  # who waits for an answer, or for their turn
@@ -120,7 +125,9 @@ class AriPolling:
 
     def when(self, certificate: Certificate) -> datetime | None:
         """Return when to ask about a certificate; None if there is no point, or if that is already pending."""
-        key, issuer, life = certificate.id.key, certificate.actual_issuer, life_of(certificate)
+        key = certificate.id.key
+        issuer = certificate.actual_issuer
+        life = life_of(certificate)
         if key in self.asked or issuer in self._silent or life is None:
             return None
         began = max(self._began, self._heard.get(issuer, self._began))
@@ -192,7 +199,8 @@ class AriPolling:
         certificate = self._state.certificates.get(key)
         if certificate is None or (issuer := certificate.actual_issuer) in self._silent:
             return
-        leaf, id = certificate.fingerprint, self._state.renewal(certificate).ari_id
+        leaf = certificate.fingerprint
+        id = self._state.renewal(certificate).ari_id
         try:
             with trio.fail_after(_PATIENCE) as scope:
                 ca = self._issuers.get(issuer)
@@ -363,7 +371,9 @@ class CrlWorker:
 
     def _may_be_revoked(self, one: Certificate) -> bool:
         """Return whether its CA may have revoked it without a word. What we have revoked is gone by then, or marked."""
-        life, now, said = life_of(one), self.base.clock.now(), self.base.state.renewal(one).ari
+        life = life_of(one)
+        now = self.base.clock.now()
+        said = self.base.state.renewal(one).ari
         return not one.revoked_at and life is not None and life.end > now and said is None
 
     async def _revoked_in(self, source: _Source, serials: Collection[int]) -> Mapping[int, Revocation] | None:
@@ -389,7 +399,8 @@ class CrlWorker:
 
     async def _list_of(self, source: _Source) -> bytes:
         """Return the CRL of a CA of the house. Raises ValueError if it has none, and as `Issuer.trust`."""
-        trust, key = await self.base.issuers.get(source.issuer).trust(), cast("Any", load_der_public_key(source.key))
+        trust = await self.base.issuers.get(source.issuer).trust()
+        key = cast("Any", load_der_public_key(source.key))
         for one in REVOKED.findall(trust.revoked) if trust else ():
             if (crl := x509.load_pem_x509_crl(one.encode())).is_signature_valid(key):
                 return crl.public_bytes(Encoding.DER)
@@ -404,7 +415,8 @@ class CrlWorker:
         present = self.base.state.certificates.get(revoked.key)
         if stored is None or present is None or present.fingerprint != revoked.fingerprint:
             return
-        issuer, at = revoked.actual_issuer, how.at
+        issuer = revoked.actual_issuer
+        at = how.at
         _log.warning(
             "certificate revoked by its CA, scheduling a replacement. Act only if leaked=true: the private key is "
             "then compromised, so also replace other certificates that use that key",

@@ -56,7 +56,9 @@ class Plans:
     """Plans are made when they are needed. Lists need thousands at once: those are cached as JSON."""
 
     def __init__(self, state: State, settings: Settings, clock: Clock) -> None:
-        self._state, self._settings, self._clock = state, settings, clock
+        self._state = state
+        self._settings = settings
+        self._clock = clock
         self._basis: _Basis | None = None
         self._lines: dict[str, _Line] = {}  # by the certificate's key
         self._listed_at: datetime | None = None  # None: there are no lines
@@ -67,7 +69,9 @@ class Plans:
         return self._current().policy
 
     def _current(self) -> _Basis:
-        config, operations, basis = self._settings.config, self._state.open_operations, self._basis
+        config = self._settings.config
+        operations = self._state.open_operations
+        basis = self._basis
         if basis is None or basis.config is not config or basis.operations is not operations:
             if basis is not None and basis.config.common is config.common:
                 policy = basis.policy
@@ -83,7 +87,8 @@ class Plans:
         return self._plan(certificate, self._state.demands_on(certificate), now)
 
     def _plan(self, certificate: Certificate, demands: Demands, now: datetime) -> RenewalPlan | None:
-        state, policy = self._state.renewal(certificate), self.policy
+        state = self._state.renewal(certificate)
+        policy = self.policy
         if demands.forced:
             turn = from_milliseconds(demands.turn) if demands.turn else None
             state = replace(state, forced=demands.forced, forced_at=turn)
@@ -113,10 +118,12 @@ class Plans:
         self, certificates: Iterable[Certificate], marks: Callable[[Certificate], Mapping[str, Any]]
     ) -> Iterator[Line]:
         """Yield each metadata record as JSON, with `marks` and `renewal`. Each is encoded once, when it changes."""
-        now, basis = self._clock.now(), self._current()
+        now = self._clock.now()
+        basis = self._current()
         self._listed_at = now
         for certificate in certificates:
-            line, marked = self._line(certificate, now, basis), marks(certificate)
+            line = self._line(certificate, now, basis)
+            marked = marks(certificate)
             record = memoryview(line.record)[:-1]
             yield (record, b"," + encode(marked)[1:-1], line.renewal) if marked else (record, line.renewal)
 
@@ -129,7 +136,8 @@ class Plans:
 
     def _line(self, certificate: Certificate, now: datetime, basis: _Basis) -> _Line:
         key = certificate.key
-        state, line = self._state.renewals.get(key) or NOTHING_KNOWN, self._lines.get(key)
+        state = self._state.renewals.get(key) or NOTHING_KNOWN
+        line = self._lines.get(key)
         if line is not None and not line.still(certificate, state, now):
             line = None
         if line is not None and line.basis is basis:

@@ -57,7 +57,8 @@ class RenewalMetrics:
     """Counted by the leader; on all other nodes the gauges are zero."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        gauge, counter = partial(Gauge, registry=registry), partial(Counter, registry=registry)
+        gauge = partial(Gauge, registry=registry)
+        counter = partial(Counter, registry=registry)
         self.due = gauge(f"{PREFIX}_renewals_due", "Certificates whose renewal is due or in progress")
         told = "Due certificates that are waiting for a rate limit of their CA"
         self.deferred = gauge(f"{PREFIX}_renewals_deferred", told, ["issuer"])
@@ -65,7 +66,8 @@ class RenewalMetrics:
         self.failures = counter(f"{PREFIX}_renewal_failures", "Failed renewals, by cause", ["issuer", "cause"])
         told = "Times that a CA moved a certificate's suggested renewal window (ARI) to an earlier time"
         self.moved = counter(f"{PREFIX}_renewal_windows_moved", told, ["issuer"])
-        self._causes, self._renewed = Tally[str](), 0
+        self._causes = Tally[str]()
+        self._renewed = 0
 
     def renewed(self, issuer: str) -> None:
         """Count a renewed certificate."""
@@ -228,7 +230,8 @@ class Renewals:
 
     def _schedule(self, key: str) -> None:
         """Put a certificate on the agenda for when it next needs attention."""
-        certificate, now = self._state.certificates.get(key), self._clock.now()
+        certificate = self._state.certificates.get(key)
+        now = self._clock.now()
         if certificate is None:
             self._agenda.remove(key)
             self._held.pop(key, None)
@@ -265,7 +268,8 @@ class Renewals:
 
     def _look(self, key: str) -> None:
         """Do what is due for a certificate: ask its CA for the renewal window, or queue its renewal."""
-        certificate, now = self._state.certificates.get(key), self._clock.now()
+        certificate = self._state.certificates.get(key)
+        now = self._clock.now()
         if certificate is not None and (issuer := self._issuer(certificate)) in self._settings.issuers:
             asked_at = self._ari.when(certificate)
             if asked_at is not None and asked_at <= now:
@@ -281,10 +285,12 @@ class Renewals:
 
     async def _start(self, issuer: str, nursery: trio.Nursery) -> None:
         """Start what is due at one CA, as far as its limits allow."""
-        queue, looked = self._queues[issuer], 0
+        queue = self._queues[issuer]
+        looked = 0
         while self._has_slot(issuer) and (first := queue.pop(self._clock.now().timestamp())) is not None:
             key = first[1]
-            certificate, now = self._state.certificates.get(key), self._clock.now()
+            certificate = self._state.certificates.get(key)
+            now = self._clock.now()
             planned = None if certificate is None else self._planned(certificate, now)
             gone = certificate is None or self._issuer(certificate) != issuer or issuer not in self._settings.issuers
             if certificate is None or gone or planned is None or planned.due > now:
@@ -311,9 +317,11 @@ class Renewals:
 
     def _hold_back(self, certificate: Certificate, limit: str, seconds: float, now: datetime) -> None:
         """Wait for a rate limit, but only until the renewal is urgent: from then on a fallback issuer may be used."""
-        key, life = certificate.id.key, life_of(certificate)
+        key = certificate.id.key
+        life = life_of(certificate)
         if life is not None:
-            left, length = (life.end - now).total_seconds(), life.length.total_seconds()
+            left = (life.end - now).total_seconds()
+            length = life.length.total_seconds()
             # If no fallback issuer has worked, retry soon, even if the limit of its own CA lasts for days.
             soon = left - length * _URGENT if left > length * _URGENT else backoff(_MANY, left, None, key, length)
             seconds = min(seconds, soon)
@@ -321,7 +329,8 @@ class Renewals:
         queue.hold_back(key, _urgency(certificate), limit, now.timestamp() + seconds)
 
     def _room(self, certificate: Certificate, now: datetime) -> tuple[float, str]:
-        life, issuer = life_of(certificate), self._issuer(certificate)
+        life = life_of(certificate)
+        issuer = self._issuer(certificate)
         urgent = life is not None and (life.end - now) <= life.length * _URGENT
         if urgent and self._settings.issuers[issuer].fallback:
             return 0.0, ""  # an order beyond the rate limits goes to a fallback issuer
@@ -329,7 +338,8 @@ class Renewals:
         return self._budgets.wait(issuer, replace(wanted, patient=wanted.renewal and not urgent))
 
     async def _renew(self, issuer: str, certificate: Certificate, planned: RenewalPlan) -> None:
-        key, heeded = certificate.id.key, {one.id for one in self._state.open_operations}
+        key = certificate.id.key
+        heeded = {one.id for one in self._state.open_operations}
         try:
             await self._renewed(issuer, certificate, planned.reason)
         except BudgetSpent as error:  # others have used up the limit, or it is urgent and no fallback has worked
@@ -367,12 +377,15 @@ class Renewals:
 
     def _failed(self, certificate: Certificate, error: AcmeManagerError) -> None:
         """Record a failure, and when to retry. What needs manual action is logged only once, but as an error."""
-        known, cause = self._state.renewal(certificate), classify(error)
+        known = self._state.renewal(certificate)
+        cause = classify(error)
         state = after_failure(known, certificate, cause, self._clock.now())
         self._metrics.failed(self._issuer(certificate), cause)
-        level, event = logging.INFO, "renewal failed"
+        level = logging.INFO
+        event = "renewal failed"
         if cause.cure is Cure.PERSON and (state.cause, state.error) != (known.cause, known.error):
-            level, event = logging.ERROR, "renewal failed, needs manual action"
+            level = logging.ERROR
+            event = "renewal failed, needs manual action"
         _log.log(
             level,
             event,
@@ -394,7 +407,8 @@ class Renewals:
 
     def _not_again(self, key: str) -> None:
         """Wait before the next renewal if the new certificate is due already: the clock must be ahead of its CA's."""
-        certificate, now = self._state.certificates.get(key), self._clock.now()
+        certificate = self._state.certificates.get(key)
+        now = self._clock.now()
         planned = None if certificate is None else self._plans.plan(certificate, now)
         if planned is not None and planned.due <= now:
             _log.warning("the new certificate is already due for renewal; check this node's clock", key=key)
@@ -414,7 +428,8 @@ class Renewals:
 
     def _show(self, now: datetime) -> int:
         """Set the metrics, and return how many renewals wait for rate limits."""
-        due, deferred = len(self._under_way) + sum(map(len, self._queues.values())), 0
+        due = len(self._under_way) + sum(map(len, self._queues.values()))
+        deferred = 0
         self._metrics.deferred.clear()
         for counter in (self._metrics.renewals, self._metrics.moved):
             from_zero(counter, self._settings.issuers)

@@ -29,9 +29,14 @@ class RenewalServices:
 
 def make_renewals(base: Base, certificates: Certificates, store: CertificateStore, budgets: Budgets) -> RenewalServices:
     """Make the renewals."""
-    context, state, duties = base.context, base.state, base.duties
-    settings, clock, interval = context.settings, context.clock, context.flags.check_renewal_interval
-    plans, metrics = Plans(state, settings, clock), RenewalMetrics(context.registry)
+    context = base.context
+    state = base.state
+    duties = base.duties
+    settings = context.settings
+    clock = context.clock
+    interval = context.flags.check_renewal_interval
+    plans = Plans(state, settings, clock)
+    metrics = RenewalMetrics(context.registry)
     renewals = Renewals(
         state=state,
         plans=plans,
@@ -43,7 +48,8 @@ def make_renewals(base: Base, certificates: Certificates, store: CertificateStor
         metrics=metrics,
         interval=interval,
     )
-    revoked, results = RevokedSerials(base.ring, clock), CrlWorker.counter(context.registry)
+    revoked = RevokedSerials(base.ring, clock)
+    results = CrlWorker.counter(context.registry)
     crls = CrlWorker(base=base, store=store, revoked=revoked, results=results)
     renew = duties.leading.worker(interval, "renewal", renewals.run_once, renewals.bell)
     duties.leading.run(within(renewals.open, renew), crls)

@@ -123,7 +123,8 @@ class Revocations:
 
         Raises StorageUnavailable, StorageDenied.
         """
-        copies, read = {one.facts.serial: one for one in await self.unrevoked.of(id)}, await self.versions.read(id)
+        copies = {one.facts.serial: one for one in await self.unrevoked.of(id)}
+        read = await self.versions.read(id)
         beside = self.versions.beside(read[0], id) if read else ()
         settled = {one.facts.version for one in read if one.facts.destroyed}
         existing = {one.facts.serial: one for one in beside if one.facts.version not in settled} | copies
@@ -313,7 +314,9 @@ def _with_copy(version: ReadVersion, copy: ReadVersion | None) -> ReadVersion:
     return attrs.evolve(copy, facts=known)
 
 
-_AGAIN, _AGAIN_IF_REFUSED = 600.0, 3600.0  # seconds
+# seconds
+_AGAIN = 600.0
+_AGAIN_IF_REFUSED = 3600.0
 NOT_REVOKED = (IssuanceFailed, IssuerUnavailable, Rejected)
 """What is raised if a CA does not revoke; Rejected, if it is no longer configured."""
 
@@ -402,7 +405,8 @@ class Unrevoked:
             self._next[path] = self._at_expiry(version.facts)
 
     async def _keep(self, version: ReadVersion, *, with_key: bool = False) -> str:
-        path, stored = self._path(version), version.stored
+        path = self._path(version)
+        stored = version.stored
         assert stored is not None, "it has a path"
         kept = attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else "")
         earlier = await self._records.put(
@@ -443,7 +447,8 @@ class Unrevoked:
 
     async def run_once(self) -> Mapping[str, int]:
         """Try again with those whose turn it is, and remove what has expired. Raises NotLeader, NoQuorum, too."""
-        revoked, silent = 0, set[str]()
+        revoked = 0
+        silent = set[str]()
         for path in [path for path, one in self._next.items() if one.at <= trio.current_time()]:
             revoked += await self._try(path, silent)
         return {"revoked": revoked, "left": self._count(_State.UNANSWERED) + self._count(_State.REFUSED)}
