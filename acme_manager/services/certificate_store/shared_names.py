@@ -1,7 +1,7 @@
-"""Names for which several owners have certificates. That is allowed, if all of them know.
+"""Detects names for which several owners have certificates. That is allowed, as long as all of them know.
 
-The leader notes each in the audit log, as an entry of the owner who had the name. Pages and messages tell of it from
-there for a week.
+The leader records each case in the audit log, under the owner who had the name first. Alerts and notifications are
+derived from that entry for a week.
 """
 
 from __future__ import annotations
@@ -26,38 +26,51 @@ _TOLD = timedelta(days=7)
 
 
 class SharedName(msgspec.Struct, frozen=True, kw_only=True):
-    """A name that a certificate `had`, and that is in a `new` one of another owner, by their keys."""
+    """A name of an existing certificate that also appears in a new certificate of another owner."""
 
     name: str
-    had: str
-    new: str
+    had: str  # key of the existing certificate
+    new: str  # key of the new certificate
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class SharedNames:
-    """`renamed` are certificates that have just got new names, by key. Who has deleted one again still has its key."""
+    """Records and reports names that several owners share.
+
+    `with_new_names` holds, by key, the certificates that have just received new names. They count even if they were
+    deleted since, because their owner still has the private key.
+    """
 
     base: Base
     audit: Audit
     renamed: dict[str, Certificate]
 
     async def run_once(self) -> dict[str, int]:
-        """As the leader, note what owners don't know yet: one name for each certificate and owner."""
-        new = [*self.renamed.values()]
+        """As the leader, audit the newly shared names: one name for each certificate and affected owner."""
+        certificates = [*self.renamed.values()]
         self.renamed.clear()
-        found = await shared_names(self.base.state, new)
-        for one in found:
-            self.audit.note_own("certificate.share", one.had, detail=f"{one.name} {one.new}")
-        return {"names": len(found)}
+        shared = await shared_names(self.base.state, certificates)
+        for shared_name in shared:
+            self.audit.note_own("certificate.share", shared_name.had, detail=f"{shared_name.name} {shared_name.new}")
+        return {"names": len(shared)}
 
     def told(self) -> Iterator[tuple[SharedName, Trouble]]:
-        """Yield those of the last week that were not revoked, with what the owner who had the name is told."""
+        """Yield the shared names of the last week that were not revoked, each with the alert for the first owner."""
         now = self.base.clock.now()
-        there = self.base.state.certificates.get
-        revoked = {one.object: one.at for one in self.audit.recent("certificate.revoke") if not one.refused}
+        get_certificate = self.base.state.certificates.get
+        revoked_at = {
+            revocation.object: revocation.at
+            for revocation in self.audit.recent("certificate.revoke")
+            if not revocation.refused
+        }
         for entry in self.audit.recent("certificate.share"):
-            (name, _, new), until = entry.detail.partition(" "), from_milliseconds(entry.at) + _TOLD
-            if now < until and there(entry.object) and (there(new) or revoked.get(new, 0) < entry.at):
+            name, _, new = entry.detail.partition(" ")
+            until = from_milliseconds(entry.at) + _TOLD
+            if (
+                now < until
+                and get_certificate(entry.object)
+                and (get_certificate(new) or revoked_at.get(new, 0) < entry.at)
+            ):
                 yield (
                     SharedName(name=name, had=entry.object, new=new),
                     Trouble(
@@ -75,30 +88,32 @@ class SharedNames:
                 )
 
     def troubles(self, sees: Callable[[str], bool]) -> list[Trouble]:
-        """Return what is told to whoever `sees` the certificate that had the name, by its key."""
-        return [trouble for one, trouble in self.told() if sees(one.had)]
+        """Return the alerts for the existing certificates whose key `is_visible` accepts."""
+        return [alert for shared_name, alert in self.told() if sees(shared_name.had)]
 
     def of_new(self, key: str) -> Sequence[str]:
         """Return the names of a new certificate that other owners had."""
-        return sorted({one.name for one, _ in self.told() if one.new == key})
+        return sorted({shared_name.name for shared_name, _ in self.told() if shared_name.new == key})
 
 
 async def shared_names(state: State, wanted: Collection[Certificate]) -> Sequence[SharedName]:
-    """Return the names of these certificates that others have, or that others have below a wildcard of theirs."""
+    """Return the names of other owners' certificates that these certificates cover, directly or by a wildcard."""
     by_name = defaultdict[str, list[Certificate]](list)
-    for one in wanted:
-        for name in _names(one):
-            by_name[name].append(one)
-    found = dict[tuple[str, str], SharedName]()  # by the new certificate, and the owner who had the name
-    new_ones = {one.key for one in wanted}
+    for certificate in wanted:
+        for name in _names(certificate):
+            by_name[name].append(certificate)
+    shared = dict[tuple[str, str], SharedName]()  # by the new certificate, and the owner who had the name
+    new_keys = {certificate.key for certificate in wanted}
     if by_name:
-        async for had in state.certificates.each():
-            for name in _names(had):
+        async for existing in state.certificates.each():
+            for name in _names(existing):
                 for new in (*by_name.get(name, ()), *by_name.get(f"*.{name.partition('.')[2]}", ())):
-                    later = had.key in new_ones and had.issued_at > new.issued_at
-                    if had.owner not in {new.owner, OWNER} and not later:
-                        found.setdefault((new.key, had.owner), SharedName(name=name, had=had.key, new=new.key))
-    return list(found.values())
+                    was_issued_later = existing.key in new_keys and existing.issued_at > new.issued_at
+                    if existing.owner not in {new.owner, OWNER} and not was_issued_later:
+                        shared.setdefault(
+                            (new.key, existing.owner), SharedName(name=name, had=existing.key, new=new.key)
+                        )
+    return list(shared.values())
 
 
 def _names(one: Certificate) -> Iterator[str]:

@@ -24,19 +24,19 @@ from acme_manager.util.backoff import Pauses
 
 _log = structlog.get_logger(__name__)
 
-_CACHED = 4096  # certificates; 5 kB each
-_CHANGING = 512  # records that were read to be written again
+_CACHED = 4096  # 5 kB each
+_CHANGING = 512  # records that were read in order to be rewritten
 _PAUSES = Pauses(1.0, 60.0)  # between attempts to store an issued certificate
 
 WithOthers = Callable[[StoredCertificate, int, StoredCertificate | None], Awaitable[StoredCertificate]]
-"""Adds what else exists to what is about to be written after a version, whose content may be known."""
+"""Adds the other valid certificates to a new record, given the previous version's number and content (if read)."""
 
 BeforeNew = Callable[[Certificate], Awaitable[None]]
-"""Is called before a certificate is stored where there is none."""
+"""Called before a certificate is stored for the first time."""
 
 
 class CertificateStore:
-    """Access to certificates in storage. A key created by the server is there and nowhere else."""
+    """Reads and writes certificates in storage, the only place where server-generated private keys are kept."""
 
     def __init__(
         self, storage: Storage, state: State, prefix: str, with_others: WithOthers, before_new: BeforeNew
@@ -46,7 +46,7 @@ class CertificateStore:
         self._prefix = prefix
         self._with_others = with_others
         self._before_new = before_new
-        self.renamed = dict[str, Certificate]()  # those that have got new names, by key (shared_names.py)
+        self.renamed = dict[str, Certificate]()  # by key; consumed by shared_names.py
         self._cache: OrderedDict[str, StoredCertificate] = OrderedDict()
         self._changing: OrderedDict[str, tuple[int, StoredCertificate]] = OrderedDict()  # with their versions
 
@@ -63,7 +63,7 @@ class CertificateStore:
         return certificate
 
     async def read(self, id: CertificateId) -> StoredCertificate:
-        """Return a certificate with its text. Raises CertificateNotFound, StorageUnavailable."""
+        """Return a certificate with its PEM text. Raises CertificateNotFound, StorageUnavailable."""
         metadata = self.metadata(id)
         cached = self._cache.get(id.key)
         if cached is not None and cached.certificate is metadata:
@@ -71,7 +71,7 @@ class CertificateStore:
             return cached
         stored, _ = await self.read_version(id)
         if stored is None or stored.certificate.fingerprint != metadata.fingerprint:
-            # Another node has written it, and either storage does not show that here yet, or the metadata is to come.
+            # Another node has written it, and either this node's storage or its metadata is behind.
             stored, _ = self._parsed(id, await self._storage.get_current(self._key(id)))
         if stored is None:
             raise CertificateNotFound(id.key)
@@ -85,18 +85,18 @@ class CertificateStore:
         id: CertificateId,
         version: int | None = None,
     ) -> tuple[StoredCertificate | None, int]:
-        """Return what is in storage, None if nothing is, and the version that was read."""
-        stored, read = self._parsed(id, await self._storage.get(self._key(id), version))
+        """Return the stored certificate (None if there is none) and the number of the version that was read."""
+        stored, version_read = self._parsed(id, await self._storage.get(self._key(id), version))
         if stored is not None and version is None:
-            self._changing[id.key] = read, attrs.evolve(stored, private_key="")
+            self._changing[id.key] = version_read, attrs.evolve(stored, private_key="")
             if len(self._changing) > _CHANGING:
                 self._changing.popitem(last=False)
-        return stored, read
+        return stored, version_read
 
     async def read_lost(self, id: CertificateId) -> tuple[StoredCertificate, int]:
-        """Return a certificate that seems to be missing in storage. Raises CertificateNotFound if somebody removed it.
+        """Reread a certificate that seems to be missing in storage. Raises CertificateNotFound if it was removed.
 
-        Then nobody wants another one; all nodes are told.
+        A removed certificate must not be reissued, so it is also withdrawn from all nodes.
         """
         stored, version = self._parsed(id, await self._storage.get_current(self._key(id)))
         if stored is None:
@@ -121,17 +121,17 @@ class CertificateStore:
             ) from error
 
     async def write(self, stored: StoredCertificate, *, expected: int) -> StoredCertificate:
-        """Write a new version and publish its metadata; return what was written. Raises StaleVersion."""
+        """Write a new version, publish its metadata, and return the written record. Raises StaleVersion."""
         version, current = self._changing.pop(stored.certificate.key, (0, None))
         if expected:
             stored = await self._with_others(stored, expected, current if version == expected else None)
-        present = self.state.certificates.get(stored.certificate.key)
-        if present is None:
+        previous = self.state.certificates.get(stored.certificate.key)
+        if previous is None:
             await self._before_new(stored.certificate)
         value = stored_to_json(stored) | ({"issued": stored.issued} if stored.issued else {})
         await self._storage.put(self._key(stored.certificate.id), value, expected=expected)
         self.publish(stored)
-        if present is None or (present.domain, present.san) != (stored.certificate.domain, stored.certificate.san):
+        if previous is None or (previous.domain, previous.san) != (stored.certificate.domain, stored.certificate.san):
             self.renamed[stored.certificate.key] = stored.certificate
         return stored
 
@@ -143,12 +143,12 @@ class CertificateStore:
         outdated: Callable[[], Awaitable[tuple[StoredCertificate, int]]],
         on_failure: Callable[[Exception], None],
     ) -> StoredCertificate:
-        """Store what a CA has issued, retrying as long as necessary: it must neither be lost nor be ordered again.
+        """Store an issued certificate, retrying as long as necessary: it must be neither lost nor ordered again.
 
-        `outdated` is awaited if something has been written meanwhile: it returns what to store, and instead of which
-        version. `on_failure` is called with each error that prevents it. Return what has been stored.
+        `on_conflict` is awaited if another version was written meanwhile: it returns the record to store and the new
+        expected version. `on_failure` is called with each storage error. Return the stored record.
         """
-        pauses = iter(_PAUSES)
+        delays = iter(_PAUSES)
         while True:
             try:
                 try:
@@ -157,15 +157,15 @@ class CertificateStore:
                     stored, expected = await outdated()
             except Unavailable as error:
                 on_failure(error)
-                pause = next(pauses)
+                delay = next(delays)
                 _log.error(
                     "certificate was issued but could not be saved to storage; saving will be retried without a new "
                     "order. Check that storage is reachable and unsealed",
                     key=stored.certificate.id.key,
                     error=error,
-                    retry_in=pause,
+                    retry_in=delay,
                 )
-                await trio.sleep(pause)
+                await trio.sleep(delay)
 
     async def delete(self, id: CertificateId, *, revoked: bool = False) -> None:
         """Mark the newest version as deleted and forget the metadata."""
@@ -188,7 +188,7 @@ class CertificateStore:
         return stored
 
     def publish(self, stored: StoredCertificate) -> None:
-        """Tell every node what is in storage."""
+        """Publish a stored certificate's metadata to all nodes, and cache its text."""
         self.state.publish(stored.certificate)
         published = self.state.certificates.get(stored.certificate.id.key)
         if published is not None:

@@ -31,24 +31,24 @@ from acme_manager.util.concurrency import together
 _log = structlog.get_logger(__name__)
 
 _AT_ONCE = 4
-_REVOKED = "revoked/"  # followed by a serial number and its issuer: when that certificate expires, in Unix milliseconds
-_OF_CLIENTS = "revoked-client/"  # likewise, if an ACME client has it
-_AUTHORITY = "revoked-authority/"  # likewise: its authority key identifier, until all nodes have stopped
-_LEAKED = "leaked/"  # followed by the hash of a key that others know: until when it is remembered
-_RETIRED = "retired/"  # likewise, for the key of a certificate that was revoked while in use, for any reason
+_REVOKED = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
+_OF_CLIENTS = "revoked-client/"  # the same, for certificates of ACME clients
+_AUTHORITY = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
+_LEAKED = "leaked/"  # + hash of a compromised key; the value is when the entry expires
+_RETIRED = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
 _RETIRED_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
-_REMEMBERED = timedelta(days=1000)  # more than hosts keep a key
+_REMEMBERED = timedelta(days=1000)  # longer than hosts keep a key
 
 
 class RevokedSerials:
-    """The serial numbers of what was revoked here, and has not expired. Writes raise NotLeader, NoQuorum.
+    """The serial numbers of unexpired certificates that this cluster revoked. Writes raise NotLeader, NoQuorum.
 
-    They are in the shared map. ACME clients may ask about theirs until they expire, so the leader also keeps those in
-    storage (leader/reconciler.py). Others are destroyed there; if Vault denies that, they are revoked once more after
-    all nodes have stopped, which CAs accept.
+    They are in the shared map. ACME clients may ask about their certificates until they expire, so the leader also
+    persists those entries in storage (leader/reconciler.py). Other revoked certificates are destroyed in storage; if
+    Vault denies that, they are revoked again after a restart of the whole cluster, which CAs accept.
     """
 
-    KEPT = _LEAKED, _OF_CLIENTS, _RETIRED  # if storage has no room for all, the last are dropped
+    KEPT = _LEAKED, _OF_CLIENTS, _RETIRED  # if storage is short of space, the last are dropped first
 
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._shared = shared
@@ -57,31 +57,31 @@ class RevokedSerials:
     def has(self, serial: str, issuers: Iterable[str]) -> bool:
         """Return whether a certificate from one of these issuers was revoked."""
         now = milliseconds(self._clock.now())
-        places = product((_REVOKED, _OF_CLIENTS), issuers)
-        return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in places)
+        locations = product((_REVOKED, _OF_CLIENTS), issuers)
+        return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
 
     def note(self, stored: StoredCertificate) -> None:
-        """Tell every node that a certificate was revoked."""
-        facts = describe(stored.cert)
+        """Publish to all nodes that a certificate was revoked."""
+        cert_info = describe(stored.cert)
         prefix = _OF_CLIENTS if stored.certificate.acme_account else _REVOKED
-        place = f"{prefix}{facts.serial}/{stored.certificate.actual_issuer}"
-        self._shared.put(place, str(milliseconds(facts.not_after)).encode())
+        entry_key = f"{prefix}{cert_info.serial}/{stored.certificate.actual_issuer}"
+        self._shared.put(entry_key, str(milliseconds(cert_info.not_after)).encode())
         authority = certificate_id(stored.cert).partition(".")[0]
-        self._shared.put(f"{_AUTHORITY}{facts.serial}/{stored.certificate.actual_issuer}", authority.encode())
+        self._shared.put(f"{_AUTHORITY}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode())
 
     def may_be_signed_by(self, serial: str, issuer: str, authority: str) -> bool:
         """Return False if a revoked certificate is known to have another authority key identifier (base64url)."""
-        known = self._shared.get(f"{_AUTHORITY}{serial}/{issuer}")
-        return not known or known == authority.encode()
+        recorded_authority = self._shared.get(f"{_AUTHORITY}{serial}/{issuer}")
+        return not recorded_authority or recorded_authority == authority.encode()
 
     def check_key(self, csr: str) -> None:
-        """Raise InvalidRequest for a CSR with a key that others know, if a certificate was revoked for that."""
+        """Raise InvalidRequest if the CSR uses the key of a certificate that was revoked because the key leaked."""
         if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)))) is not None:
-            told = (
+            problem = (
                 "the CSR uses the key of a certificate that was revoked for keyCompromise, or by the holder of the key"
             )
             raise InvalidRequest(
-                f"invalid 'csr' parameter: {told}: create another key and send a new CSR for it", "csr"
+                f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it", "csr"
             )
 
     def has_leaked_key(self, stored: StoredCertificate) -> bool:
@@ -89,18 +89,18 @@ class RevokedSerials:
         return self._shared.get(_place_of(spki(x509.load_pem_x509_certificate(stored.cert.encode())))) is not None
 
     def note_leaked(self, stored: StoredCertificate) -> None:
-        """Tell every node that others know the key of a certificate."""
+        """Publish to all nodes that the private key of a certificate is compromised."""
         until = milliseconds(self._clock.now() + _REMEMBERED)
         self._shared.put(_place_of(spki(x509.load_pem_x509_certificate(stored.cert.encode()))), str(until).encode())
 
     def retire_key(self, stored: StoredCertificate) -> None:
-        """Tell every node that agents should not reuse the key of a revoked certificate."""
+        """Publish to all nodes that agents should not reuse the key of a revoked certificate."""
         leaf = x509.load_pem_x509_certificate(stored.cert.encode())
         until = milliseconds(leaf.not_valid_after_utc + _RETIRED_AFTER_EXPIRY)
         self._shared.put(_place_of(spki(leaf), _RETIRED), str(until).encode())
 
     def refuse_retired_key(self, csr: str) -> None:
-        """Raise InvalidRequest for a CSR with a key that `retire_key` has noted."""
+        """Raise InvalidRequest for a CSR with a key that `retire_key` has recorded."""
         if csr and self._shared.get(_place_of(spki(read_csr(parse_csr(csr).der)), _RETIRED)) is not None:
             problem = "the CSR uses the key of a certificate that was revoked"
             raise InvalidRequest(
@@ -108,14 +108,15 @@ class RevokedSerials:
             )
 
     def forget_expired(self) -> None:
-        """Forget those that are no longer valid anyway, and the notes of earlier releases."""
+        """Remove the entries that have expired, and those that only earlier releases used."""
         now = milliseconds(self._clock.passed())
-        for key, until in [one for prefix in (_REVOKED, *self.KEPT) for one in self._shared.items(prefix)]:
+        entries = [entry for prefix in (_REVOKED, *self.KEPT) for entry in self._shared.items(prefix)]
+        for key, until in entries:
             if int(until) <= now:
                 self._shared.remove(key)
         for key, _ in list(self._shared.items(_AUTHORITY)):
-            place = key.removeprefix(_AUTHORITY)
-            if not any(self._shared.get(prefix + place) for prefix in (_REVOKED, _OF_CLIENTS)):
+            serial_and_issuer = key.removeprefix(_AUTHORITY)
+            if not any(self._shared.get(prefix + serial_and_issuer) for prefix in (_REVOKED, _OF_CLIENTS)):
                 self._shared.remove(key)
         for key, _ in list(self._shared.items("cleanup/")):
             self._shared.remove(key)
@@ -154,30 +155,31 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def facts_of(bare: CertificateVersion, stored: StoredCertificate, now: datetime) -> CertificateVersion:
-    """Return a version with the facts of its certificate. Raises ValueError if there is none."""
-    facts = describe(stored.cert)
+    """Return a version with the details of its certificate. Raises ValueError if it has no certificate."""
+    cert_info = describe(stored.cert)
     return replace(
         bare,
-        valid=facts.not_after > now and not stored.certificate.revoked_at,
-        serial=facts.serial,
+        valid=cert_info.not_after > now and not stored.certificate.revoked_at,
+        serial=cert_info.serial,
         fingerprint=stored.certificate.fingerprint,
         issuer=stored.certificate.actual_issuer,
-        key=facts.encryption,
-        not_before=facts.not_before,
-        not_after=facts.not_after,
+        key=cert_info.encryption,
+        not_before=cert_info.not_before,
+        not_after=cert_info.not_after,
     )
 
 
 def distinct(versions: Iterable[CertificateVersion]) -> Sequence[CertificateVersion]:
-    """Return one version of each certificate that is still valid: new labels make another version of the same."""
-    return list({one.serial: one for one in versions if one.valid}.values())
+    """Return one version for each valid serial number. Changing labels adds a version with the same serial."""
+    return list({version.serial: version for version in versions if version.valid}.values())
 
 
 @attrs.frozen(kw_only=True)
 class ReadVersion:
-    """A version as it was read. `foreign`: somebody else keeps something in it too. `copied`: see revocation.py.
+    """A certificate version together with its stored content.
 
-    `reason` is why such a copy is to be revoked.
+    `has_foreign_fields` means that another program also keeps data in the secret. `has_copy` means that a copy is kept
+    for revocation (see revocation.py), and `reason` is the revocation reason of that copy.
     """
 
     facts: CertificateVersion
@@ -188,33 +190,34 @@ class ReadVersion:
 
 
 def may_be_in_use(versions: Sequence[ReadVersion]) -> set[str]:
-    """Return the serial numbers of valid certificates that ACME clients have, and have not said to have replaced.
+    """Return the serial numbers of valid certificates that ACME clients hold and have not reported as replaced.
 
-    A later one for the same names does not tell: a client can have one for each type of key, or run on several hosts.
+    A later certificate for the same names proves nothing: a client can have one for each key type, or run on several
+    hosts.
     """
-    known = [(one.facts, one.stored.certificate) for one in versions if one.stored is not None]
-    replaced = {certificate.acme_replaces for _, certificate in known}
+    readable = [(version.facts, version.stored.certificate) for version in versions if version.stored is not None]
+    replaced = {certificate.acme_replaces for _, certificate in readable}
     return {
-        facts.serial
-        for facts, certificate in known
-        if facts.valid and certificate.acme_account and facts.serial not in replaced
+        info.serial
+        for info, certificate in readable
+        if info.valid and certificate.acme_account and info.serial not in replaced
     }
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Versions:
-    """What storage has of each certificate. Everything raises StorageUnavailable and StorageDenied."""
+    """Reads and destroys the stored versions of certificates. Methods raise StorageUnavailable and StorageDenied."""
 
     base: Base
     revoked: RevokedSerials
 
     async def read(self, id: CertificateId) -> Sequence[ReadVersion]:
         """Return all versions, newest first; none if there has never been such a certificate."""
-        known = await self.base.storage.versions(self._key(id))
-        if not known:  # or another node has just written the first one
+        history = await self.base.storage.versions(self._key(id))
+        if not history:  # another node may have just written the first version
             await self.base.storage.get_current(self._key(id))
-            known = await self.base.storage.versions(self._key(id))
-        return await together(partial(self._read, id), known[::-1], at_once=_AT_ONCE)
+            history = await self.base.storage.versions(self._key(id))
+        return await together(partial(self._read, id), history[::-1], at_once=_AT_ONCE)
 
     async def read_newest(self, id: CertificateId) -> Sequence[ReadVersion]:
         """Return only the newest version, if there is any, without reading the history."""
@@ -226,16 +229,16 @@ class Versions:
         return await self._read(id, VersionInfo(version, self.base.clock.now(), deleted=False, destroyed=False))
 
     def judge(self, version: int, stored: StoredCertificate) -> ReadVersion:
-        """Return a version that was read elsewhere."""
+        """Return the LoadedVersion for a record that the caller has already read."""
         return self._of(CertificateVersion(version=version, created=self.base.clock.now()), stored)
 
     def beside(self, current: ReadVersion, id: CertificateId) -> Sequence[ReadVersion]:
-        """Return what else exists because of a record, as its current version says: others may be gone."""
+        """Return the other valid certificates listed in a record's current version. Their versions may be gone."""
         if current.stored is None:
             return ()
         try:
-            found = others_in(current.stored)
-        except ValueError as error:  # edited by hand
+            other_certificates = others_in(current.stored)
+        except ValueError as error:  # edited manually
             _log.error(
                 "the list of earlier versions in the certificate's storage record is damaged and was ignored; the "
                 "server may be unable to revoke these versions. If you revoke this certificate, also look up its "
@@ -244,24 +247,28 @@ class Versions:
                 error=str(error),
             )
             return ()
-        existing = []
-        for one in found:
-            bare = CertificateVersion(version=one.version, created=from_milliseconds(one.issued_at), destroyed=True)
-            existing.append(self._of(bare, one.as_stored(id)))
-        return [one for one in existing if one.facts.valid]
+        versions = []
+        for other in other_certificates:
+            info = CertificateVersion(version=other.version, created=from_milliseconds(other.issued_at), destroyed=True)
+            versions.append(self._of(info, other.as_stored(id)))
+        return [version for version in versions if version.facts.valid]
 
     async def destroyed(self, id: CertificateId) -> AbstractSet[int]:
-        """Return the versions that were destroyed, as those of revoked certificates are, if Vault lets us ask."""
+        """Return the numbers of the destroyed (e.g. revoked) versions; none if Vault denies reading the history."""
         with suppress(StorageDenied):
-            return {one.version for one in await self.base.storage.versions(self._key(id)) if one.destroyed}
+            return {info.version for info in await self.base.storage.versions(self._key(id)) if info.destroyed}
         return frozenset()
 
     async def destroy(self, id: CertificateId, versions: Sequence[ReadVersion]) -> None:
-        """Destroy these versions if Vault lets us, except those that can't be read or are not only ours."""
-        ours = [one.facts.version for one in versions if one.facts.serial and not (one.facts.destroyed or one.foreign)]
+        """Destroy these versions if Vault allows it, except unreadable versions and those with foreign fields."""
+        version_numbers = [
+            version.facts.version
+            for version in versions
+            if version.facts.serial and not (version.facts.destroyed or version.foreign)
+        ]
         try:
-            if ours:
-                await self.base.storage.destroy(self._key(id), ours)
+            if version_numbers:
+                await self.base.storage.destroy(self._key(id), version_numbers)
         except StorageDenied as error:
             _log.error(
                 "storage denied destroying revoked certificate versions, so their private keys remain in storage; "
@@ -271,26 +278,26 @@ class Versions:
             )
 
     async def _read(self, id: CertificateId, info: VersionInfo) -> ReadVersion:
-        bare = CertificateVersion(
+        version = CertificateVersion(
             version=info.version, created=info.created, deleted=info.deleted, destroyed=info.destroyed
         )
         if info.deleted or info.destroyed:
-            return ReadVersion(facts=bare)
+            return ReadVersion(facts=version)
         value = (await self.base.storage.get(self._key(id), info.version)).value
         if value is None:  # deleted meanwhile
-            return ReadVersion(facts=replace(bare, deleted=True))
+            return ReadVersion(facts=replace(version, deleted=True))
         try:
-            return self._of(bare, stored_from_json(value), foreign=bool(foreign_fields(value)))
+            return self._of(version, stored_from_json(value), foreign=bool(foreign_fields(value)))
         except ValueError as error:
-            return ReadVersion(facts=replace(bare, error=f"can't be read: {error}"))
+            return ReadVersion(facts=replace(version, error=f"can't be read: {error}"))
 
     def _of(self, bare: CertificateVersion, stored: StoredCertificate, *, foreign: bool = False) -> ReadVersion:
         try:
-            facts = facts_of(bare, stored, self.base.clock.now())
+            info = facts_of(bare, stored, self.base.clock.now())
         except ValueError as error:
             return ReadVersion(facts=replace(bare, error=f"can't be read: {error}"), stored=stored)
-        valid = facts.valid and not self.revoked.has(facts.serial, (facts.issuer,))
-        return ReadVersion(facts=replace(facts, valid=valid), stored=stored, foreign=foreign)
+        valid = info.valid and not self.revoked.has(info.serial, (info.issuer,))
+        return ReadVersion(facts=replace(info, valid=valid), stored=stored, foreign=foreign)
 
     def _key(self, id: CertificateId) -> str:
         return keys.certificate_key(self.base.prefix, id)

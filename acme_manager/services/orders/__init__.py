@@ -1,1 +1,1 @@
-"""Orders: what becomes of one is decided in decisions.py, it is carried out in issuing.py, and stored in records.py."""
+"""Certificate orders: issuing.py runs them, driver.py talks to the CA, and records.py stores their progress."""

@@ -1,6 +1,6 @@
-"""One order at one CA, from its placement to its certificate, at the pace of the CA.
+"""Drives one order at one CA, from placement to certificate, at the pace of the CA.
 
-`Order` has how far it is, how long its callers wait, and what they are told; `OrderAtCa` takes its steps there.
+`ActiveOrder` tracks the progress, the deadlines and the interim responses to callers. `OrderDriver` runs the steps.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ from acme_manager.util.concurrency import background
 
 _log = structlog.get_logger(__name__)
 
-_CLEAN_UP = 10.0  # seconds
-_DOUBT = 15.0  # seconds until we ask why a name is not validated yet
-_LONGEST_WAIT = 120.0  # seconds between looks while the callers wait for a validation
-_GLANCE = 10.0  # seconds that callers wait at most if the CA asks for more time than they have
-_LAST = 1.0  # seconds for the last look before their time is up
-_UNSAID = 5.0  # seconds until we ask again after a request without an answer
-_HOUR = 3600.0  # the longest pause between looks, and the longest time without a usable answer
-# seconds that an order waits for its ACME client, and between two looks
+_CLEAN_UP = 10.0
+_DOUBT = 15.0  # then ask the CA why a name is not validated yet
+_LONGEST_WAIT = 120.0  # between polls while callers wait for validation
+_GLANCE = 10.0  # callers wait at most this long if the CA asks for more time than they have
+_LAST = 1.0  # reserved for one last poll before the callers' deadline
+_UNSAID = 5.0  # after a request without a response
+_HOUR = 3600.0  # maximum poll interval, and maximum time without a usable response
+# How long an order waits for a disconnected ACME client, and how often it checks.
 _ABSENCE = 3600.0
 _LOOK = 0.25
-_GIVE_WAY = 10.0  # seconds after which it ends if another certificate needs the order
+_GIVE_WAY = 10.0  # applies if another certificate needs the order
 
 
 _PRESENTING = "the challenge responses (such as DNS records) are not visible yet"
@@ -62,28 +62,28 @@ _STAGES = {
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class Order:
-    """Belongs to one task, from the wish to the stored certificate."""
+    """The state of an order, from the request to the stored certificate. It belongs to a single task."""
 
     record: OrderRecord
     job: Job[StoredCertificate]
     settings: Settings
     open_orders: OpenOrders
     progress: IssuanceProgress
-    longest: float  # seconds that it may go on without its callers
+    longest: float  # how long the order may continue without its callers
     _time: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _slot: AsyncExitStack = attrs.field(factory=AsyncExitStack, init=False)
     _stage: str = attrs.field(default="", init=False)
-    _end: float = attrs.field(default=math.inf, init=False)  # of the time that it may go on
-    _alone: bool = attrs.field(default=False, init=False)  # the callers have been told to ask again
+    _end: float = attrs.field(default=math.inf, init=False)
+    _alone: bool = attrs.field(default=False, init=False)  # the callers were asked to retry later
 
     @property
     def issuer(self) -> str:
-        """The name of the CA that has it, or will."""
+        """The name of the issuer that has the order, or will get it."""
         return self.record.ordered.issuer
 
     @property
     def request(self) -> OrderRequest:
-        """What that CA is asked for, within the lifetimes that are configured for it."""
+        """The request for that issuer, adjusted to its configured lifetime limits."""
         request = self.record.request
         config = self.settings.issuers.get(self.issuer)
         if config is None:
@@ -92,7 +92,7 @@ class Order:
 
     @property
     def until(self) -> float:
-        """When its time there is up."""
+        """The deadline of the order at this CA, on Trio's clock."""
         return self._time.deadline
 
     @property
@@ -103,10 +103,10 @@ class Order:
 
     @asynccontextmanager
     async def at_ca(self, slot: AsyncExitStack) -> AsyncIterator[None]:
-        """Have the CA carry it out in this block. The slot is free again as soon as the callers are gone.
+        """Apply the order's deadline to a block that talks to the CA. The slot is freed once the callers stop waiting.
 
-        Raises IssuanceTimedOut or IssuerUnavailable once its time is up. The next request resumes the order, or places
-        another after the longest time: some CAs never finish one.
+        Raises IssuanceTimedOut or IssuerUnavailable at the deadline. The next request resumes the order, or places a
+        new one if `max_background_seconds` have passed: some CAs never finish an order.
         """
         self._time = trio.CancelScope()
         self._slot = slot
@@ -128,51 +128,52 @@ class Order:
         self._time.deadline = trio.current_time() + self.settings.common.cert_timeout
 
     async def note(self, placed: PlacedOrder) -> None:
-        """Store what it takes to continue the order: any process can from here on."""
+        """Store the placed order, so that any process can resume it from here on."""
         self.record = attrs.evolve(self.record, order=placed)
         await self.open_orders.write(self.record)
         self._stage = self._stage or _PRESENTING
 
     def is_client_lost(self) -> bool:
-        """Return whether it is for an ACME client that is gone."""
+        """Return True if the order is for an ACME client that has lost its connection."""
         placed = self.record.certificate
-        latest = self.open_orders.clients_want.get(placed.id.key, placed).acme_order
-        return bool(placed.acme_account) and self.open_orders.acme_clients.is_client_lost(latest)
+        latest_acme_order = self.open_orders.clients_want.get(placed.id.key, placed).acme_order
+        return bool(placed.acme_account) and self.open_orders.acme_clients.is_client_lost(latest_acme_order)
 
     async def take_latest_csr(self) -> None:
-        """Ask for the latest key of an ACME client. One that has given up comes back with another."""
+        """Switch to an ACME client's latest CSR. A client that has given up retries with a new key."""
         placed = self.record.certificate
-        wanted = self.open_orders.clients_want.get(placed.id.key, placed)
-        if wanted.csr != placed.csr and changes.only_edited(placed, wanted):
-            self.record = attrs.evolve(self.record.with_csr_of(wanted), certificate=wanted)
+        requested = self.open_orders.clients_want.get(placed.id.key, placed)
+        if requested.csr != placed.csr and changes.only_edited(placed, requested):
+            self.record = attrs.evolve(self.record.with_csr_of(requested), certificate=requested)
             await self.open_orders.write(self.record)
 
     def reached(self, step: Step) -> None:
-        """Show a step."""
+        """Publish that the order has reached a step, and update the interim response."""
         if step in _STAGES:
             self._stage = _STAGES[step]
             if self._alone:
                 self._tell(_GLANCE)
             if self._alone and step is Step.PRESENTED:
-                self._begin()  # for the CA, which has had no part in it so far
+                self._begin()  # the CA's time starts only now
         self.progress.publish(self.record.certificate.id, step)
 
     async def _let_dns_take_its_time(self) -> None:
-        """Many providers show a record only after minutes."""
+        """Continue in the background if the challenges are not visible by the deadline: many providers take minutes."""
         await trio.sleep_until(self.until - _LAST)
         if self._stage == _PRESENTING:
             await self.go_on_alone(_GLANCE)
 
     async def go_on_alone(self, wait: float) -> None:
-        """Go on without the callers: tell them that it takes longer, and that the next look is in `wait` seconds.
+        """Continue without the callers, and inform them that the next poll is in `next_poll_seconds`.
 
-        Raises IssuerUnavailable if another CA is to take over from one that validates too slowly.
+        Raises IssuerUnavailable if a fallback CA should take over from a CA that validates too slowly.
         """
         config = self.settings.issuers.get(self.issuer)
         if self._stage == _VALIDATING and not self._alone and config is not None and config.fallback:
             raise OrderStalled(f"issuer '{self.issuer}': the order is taking too long: {self._stage}", wait)
         if not self._alone:
-            self._alone, self._end = True, trio.current_time() + self.longest
+            self._alone = True
+            self._end = trio.current_time() + self.longest
             key = self.record.certificate.id.key
             _log.info(
                 "order is taking longer than the request can wait, and continues in the background. No action is "
@@ -187,30 +188,32 @@ class Order:
 
     def _tell(self, wait: float) -> None:
         advice = "the order continues, so repeat the same request to get the result"
-        told = OrderUnderWay(f"issuer '{self.issuer}': {self._stage}; {advice}", wait)
-        patience = min(self.patience, self.settings.common.cert_timeout)
-        self.job.tell(InterimAnswer(told, trio.current_time() + wait, patience if wait < patience else 0.0))
+        error = OrderUnderWay(f"issuer '{self.issuer}': {self._stage}; {advice}", wait)
+        timeout = min(self.patience, self.settings.common.cert_timeout)
+        self.job.tell(InterimAnswer(error, trio.current_time() + wait, timeout if wait < timeout else 0.0))
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class OrderAtCa:
-    """Takes the steps of ports.Issuer. Raises their errors, ChallengeFailed, and InvalidRequest for an unsafe CSR."""
+    """Runs the steps of ports.Issuer. Raises their errors, ChallengeFailed, and InvalidRequest for an unsafe CSR."""
 
     issuer: Issuer
     solver: Solver
     order: Order
 
     async def issue(self, left: PlacedOrder) -> IssuedChain:
-        """Have a certificate issued, by the order that an earlier process has left if that is of use."""
+        """Obtain a certificate, resuming the order of an earlier process if that is still usable."""
         order = self.order
         issuer = self.issuer
         with issuer.counted():
             try:
                 # Renewals and resumed orders use a stored CSR, which an earlier release may have accepted unchecked.
                 check_no_hidden_names(order.request.csr, order.request.identifiers)
-                found = await issuer.find(left.url, order.request, order.until) if left.url else None
+                resumed = await issuer.find(left.url, order.request, order.until) if left.url else None
                 try:
-                    return await self._see_through(found or await issuer.place(order.request, order.until), left.traces)
+                    return await self._see_through(
+                        resumed or await issuer.place(order.request, order.until), left.traces
+                    )
                 except OrderLost as error:
                     _log.info(
                         "the CA can't continue the order; placing a new order. No action is needed",
@@ -247,28 +250,35 @@ class OrderAtCa:
         return issued
 
     async def _prove(self, placed: CaOrder, old: Sequence[Trace]) -> CaOrder:
-        """Present the challenges until the CA has validated the names. What will be visible is noted before."""
+        """Present the challenges until the CA has validated the names. Responses are recorded before publication."""
         issuer = self.issuer
         order = self.order
         challenges = await issuer.challenges(placed, order.request, self.solver.type, order.until)
         try:
             traces = tuple(await self.solver.plan(challenges)) if challenges else ()
-            await order.note(PlacedOrder(placed.url, (*traces, *(one for one in old if one not in traces))))
+            await order.note(PlacedOrder(placed.url, (*traces, *(trace for trace in old if trace not in traces))))
             while True:
-                async with self.solver.presented(traces) as left:
-                    if not left:
+                async with self.solver.presented(traces) as deferred_traces:
+                    if not deferred_traces:
                         order.reached(Step.PRESENTED)
                         return await self._validate(placed, challenges)
-                    later = [one for one, trace in zip(challenges, traces, strict=False) if trace in left]
-                    placed = await self._validate_some(placed, [one for one in challenges if one not in later])
-                challenges, traces = later, tuple(left)
+                    deferred = [
+                        challenge
+                        for challenge, trace in zip(challenges, traces, strict=False)
+                        if trace in deferred_traces
+                    ]
+                    placed = await self._validate_some(
+                        placed, [challenge for challenge in challenges if challenge not in deferred]
+                    )
+                challenges = deferred
+                traces = tuple(deferred_traces)
         except (IssuanceFailed, ChallengeFailed):
             with trio.move_on_after(_CLEAN_UP, shield=True):
                 await issuer.give_up(challenges)
             raise
 
     async def _validate(self, placed: CaOrder, missing: Sequence[Challenge]) -> CaOrder:
-        """Have the CA look at the last challenges, until there is something else to do."""
+        """Have the CA validate the last challenges, and poll until the order can proceed."""
         issuer = self.issuer
         order = self.order
         while True:
@@ -279,35 +289,42 @@ class OrderAtCa:
             if not self._is_time_for(_DOUBT):
                 return await self._outlast(placed, Patience(order, order.until - _LAST))
             pending = await issuer.challenges(placed, order.request, self.solver.type, order.until)
-            missing = [one for one in pending if one.problem is not None]
+            missing = [challenge for challenge in pending if challenge.problem is not None]
 
     async def _validate_some(self, placed: CaOrder, challenges: Sequence[Challenge]) -> CaOrder:
-        """Have the CA look at these challenges until it has validated them; others are still to come."""
+        """Have the CA validate these challenges, and wait until it has. More challenges follow."""
         issuer = self.issuer
         order = self.order
-        patience = Patience(self.order, self.order.until - _LAST)
-        these = tuple(one.authorization for one in challenges)
+        poller = Patience(self.order, self.order.until - _LAST)
+        authorizations = tuple(challenge.authorization for challenge in challenges)
         placed = await issuer.answer(placed, challenges, order.until)
         pending = challenges
-        while pending and isinstance(what := next_step(placed, trio.current_time()), WaitUntil):
-            await patience.pause(what.at - trio.current_time())
-            async with patience.asking():
+        while pending:
+            step = next_step(placed, trio.current_time())
+            if not isinstance(step, WaitUntil):
+                break
+            await poller.pause(step.at - trio.current_time())
+            async with poller.asking():
                 placed = await issuer.look(placed, order.until)
-                part = replace(placed, authorizations=these)
-                pending = await issuer.challenges(part, order.request, self.solver.type, order.until)
-                if patience.spent > _DOUBT:
-                    missing = [one for one in pending if one.problem is not None]
-                    placed = await issuer.answer(placed, missing, order.until)
+                batch_order = replace(placed, authorizations=authorizations)
+                pending = await issuer.challenges(batch_order, order.request, self.solver.type, order.until)
+                if poller.spent > _DOUBT:
+                    unanswered = [challenge for challenge in pending if challenge.problem is not None]
+                    placed = await issuer.answer(placed, unanswered, order.until)
         return replace(placed, answered=False)
 
     async def _watch(self, placed: CaOrder, until: float) -> CaOrder:
-        """Look at an order until there is something to do, or the time is up."""
-        began = now = trio.current_time()
-        while isinstance(what := next_step(placed, now), WaitUntil) and not placed.taken and now < until:
-            wait = what.at - now
+        """Poll an order until it can proceed or the deadline has passed."""
+        started_at = trio.current_time()
+        now = started_at
+        while True:
+            step = next_step(placed, now)
+            if not isinstance(step, WaitUntil) or placed.taken or now >= until:
+                break
+            wait = step.at - now
             if not self._is_time_for(wait):
-                # Some CAs ask for a day and take a second: look a few times while there is time.
-                wait = max(_UNSAID, now - began)
+                # Some CAs ask for a day and take a second: poll a few times while there is time.
+                wait = max(_UNSAID, now - started_at)
             if not self._is_time_for(wait):
                 break
             await trio.sleep(wait)
@@ -319,20 +336,20 @@ class OrderAtCa:
         return wait <= _LONGEST_WAIT and trio.current_time() + wait < self.order.until
 
     async def _client_there(self, placed: CaOrder) -> None:
-        """Wait for an ACME client that is gone: it comes back with another key, and could not use this certificate.
+        """Wait for a disconnected ACME client: it will return with a new key, and could not use this certificate.
 
-        Raises IssuanceFailed if it does not come back, or if another certificate needs the order meanwhile.
+        Raises IssuanceFailed if the client does not return, or if another certificate needs the order meanwhile.
         """
         if not self.order.is_client_lost():
             return
-        told = (
+        message = (
             "the leader changed during an ACME client's order; waiting for the client to reconnect. No action is needed"
         )
-        _log.info(told, issuer=self.order.issuer, order=placed.url)
+        _log.info(message, issuer=self.order.issuer, order=placed.url)
         await self.order.go_on_alone(_LOOK)
-        began = trio.current_time()
+        started_at = trio.current_time()
         while self.order.is_client_lost():
-            waited = trio.current_time() - began
+            waited = trio.current_time() - started_at
             if waited > _ABSENCE:
                 raise IssuanceFailed(
                     "the ACME client lost its connection when a node failed, and has not reconnected: run the client "
@@ -348,23 +365,26 @@ class OrderAtCa:
     async def _collect(self, placed: CaOrder) -> IssuedChain:
         now = trio.current_time()
         order = self.order
-        patience = Patience(order, min(now + order.patience, order.until - _LAST))
+        poller = Patience(order, min(now + order.patience, order.until - _LAST))
         placed = replace(placed, answered=True, finalized=True)
         while True:
-            placed = await self._outlast(placed, patience)
-            async with patience.asking():
+            placed = await self._outlast(placed, poller)
+            async with poller.asking():
                 return await self.issuer.download(placed, order.request, order.until)
 
     async def _outlast(self, placed: CaOrder, patience: Patience) -> CaOrder:
-        """Look at an order until there is something to do, however long the CA takes."""
-        while isinstance(what := next_step(placed, trio.current_time()), WaitUntil):
-            await patience.pause(what.at - trio.current_time())
+        """Poll an order until it can proceed, however long the CA takes."""
+        while True:
+            step = next_step(placed, trio.current_time())
+            if not isinstance(step, WaitUntil):
+                break
+            await patience.pause(step.at - trio.current_time())
             async with patience.asking():
                 placed = await self.issuer.look(placed, self.order.until)
             if placed.finalized and not placed.taken and patience.spent > _HOUR:
-                told = f"the CA received the CSR an hour ago, but the order's status is still '{placed.status}'"
+                problem = f"the CA received the CSR an hour ago, but the order's status is still '{placed.status}'"
                 raise IssuerUnavailable(
-                    f"issuer '{self.order.issuer}': {told}; the next attempt sends the CSR again. Automatic renewals "
+                    f"issuer '{self.order.issuer}': {problem}; the next attempt sends the CSR again. Automatic renewals "
                     "are retried by the server; repeat a manual request yourself"
                 )
         return placed
@@ -385,10 +405,10 @@ class OrderAtCa:
 
 @attrs.define(eq=False)
 class Patience:
-    """The time that a CA gets once the rest is up to it.
+    """Paces the polling of an order while only the CA can make progress.
 
-    The callers wait until `limit`, then they are told. Only the CA's own word ends the order now, or an hour without a
-    usable answer.
+    Callers wait until `callers_deadline`, and then get an interim response. From now on, the order ends only on a
+    response of the CA, or after an hour without a usable response.
     """
 
     order: Order
@@ -399,12 +419,12 @@ class Patience:
 
     @property
     def spent(self) -> float:
-        """For how many seconds the CA has had its time."""
+        """How many seconds the polling has lasted."""
         return trio.current_time() - self._began
 
     @asynccontextmanager
     async def asking(self) -> AsyncIterator[None]:
-        """Ask the CA in this block, which ends after a pause if there is no answer while the callers wait."""
+        """Wrap one request to the CA. If the CA is unavailable or the callers' deadline passes, sleep and go on."""
         with trio.move_on_at(self.limit):
             try:
                 yield
@@ -424,18 +444,18 @@ class Patience:
         await self._wait(self._again)
 
     async def pause(self, wait: float) -> None:
-        """Wait for as long as the CA wants, and longer the longer it takes."""
+        """Sleep as long as the CA requests, and longer as the order gets older."""
         await self._wait(max(wait, self.spent / 10))
 
     async def _wait(self, wait: float) -> None:
         wait = min(wait, _HOUR)
-        left = self.limit - trio.current_time()
-        if 2 * _LAST < left <= wait:
-            # Some CAs ask for more time than they take: look once more while the callers are there.
-            self.limit = trio.current_time() + min(left, _GLANCE)
+        remaining = self.limit - trio.current_time()
+        if 2 * _LAST < remaining <= wait:
+            # Some CAs ask for more time than they take: poll once more while the callers still wait.
+            self.limit = trio.current_time() + min(remaining, _GLANCE)
             await trio.sleep_until(self.limit - _LAST)
             return
-        if left <= wait or self.limit == math.inf:
+        if remaining <= wait or self.limit == math.inf:
             await self.order.go_on_alone(wait)
             self.limit = math.inf
         await trio.sleep(wait)

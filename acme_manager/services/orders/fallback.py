@@ -1,8 +1,8 @@
-"""Another CA when the certificate's own can't issue: `issuer.<name>.fallback`.
+"""CA failover: picks a fallback CA (`issuer.<name>.fallback`) when the certificate's own CA can't issue.
 
-Used for failures that another CA can fix (domain/causes.py), and only if CAA records allow it. The certificate keeps
-its identity, and its next renewal tries its own issuer first. If people have moved it to another issuer, that is its
-own from then on.
+It applies to failures that another CA can fix (domain/causes.py), and only if CAA records allow that CA. The
+certificate keeps its identity, and its next renewal tries its own issuer first. If a user has moved the certificate to
+another issuer, that issuer is its own from then on.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from acme_manager.util.concurrency import ending_after
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 15.0  # seconds to check whether an issuer can be used as a fallback
-_LOOK_UP = 10.0  # seconds to find out more
-_FIT = 7  # TXT records beside ours in a DNS response of 512 bytes, the most that every program takes over UDP
-_FROM_AFAR = "secondary validation"  # the words of Let's Encrypt
+_PATIENCE = 15.0
+_LOOK_UP = 10.0
+_FIT = 7  # so many fit beside ours in 512 bytes, the UDP size that all resolvers accept
+_FROM_AFAR = "secondary validation"  # as in the errors of Let's Encrypt
 _EVERYWHERE = (
     "the CA validates from several countries: make sure that no firewall or geo-blocking rejects some of these requests"
 )
@@ -39,9 +39,9 @@ _EVERYWHERE = (
 
 @attrs.frozen(eq=False, repr=False)
 class Fallback:
-    """Finds the likely reason of a CA's refusal, since CAs don't say what to change, and the fallback issuer.
+    """Chooses the fallback issuer, and diagnoses a CA's refusal, since CAs don't say what to change.
 
-    Only the list of the certificate's own issuer applies, not those of its fallbacks.
+    Only the fallback list of the certificate's own issuer applies, not the lists of its fallbacks.
     """
 
     base: Base
@@ -51,33 +51,35 @@ class Fallback:
         return self.base.solvers.lookup
 
     async def after(self, error: AcmeManagerError, wanted: Certificate, tried: set[str]) -> Certificate | None:
-        """Return the certificate to request from the next issuer, None if there is none.
+        """Return the certificate to request from the next issuer, or None if there is none.
 
-        `error` is what the last issuer raised. `tried` contains the issuers that are ruled out; it grows. The
+        `error` is the last issuer's failure. `tried` holds the issuers that are ruled out, and is updated. The
         certificate's own issuer is a candidate too: an earlier leader may have placed the order elsewhere. Raises no
         errors of its own.
         """
         cause = classify(error)
         if not cause.elsewhere and (wanted.csr or not _is_about_csr(error)):
             return None
-        own = wanted.next_issuer
-        former = wanted.issuer if wanted.moved_to else None
-        config = self.base.context.settings.issuers.get(own)
-        for name in (own, *(config.fallback if config else ())):
-            if name in tried or name == former:
+        own_issuer = wanted.next_issuer
+        former_issuer = wanted.issuer if wanted.moved_to else None
+        config = self.base.context.settings.issuers.get(own_issuer)
+        for name in (own_issuer, *(config.fallback if config else ())):
+            if name in tried or name == former_issuer:
                 continue
             tried.add(name)
             try:
                 with trio.fail_after(_PATIENCE) as scope:
-                    found = wanted if name == wanted.issuer else await self._for_stand_in(name, wanted, scope.deadline)
-            except (AcmeManagerError, trio.TooSlowError) as reason:
-                why = str(reason) or f"the check did not finish within {_PATIENCE:g} s"
+                    adapted = (
+                        wanted if name == wanted.issuer else await self._for_stand_in(name, wanted, scope.deadline)
+                    )
+            except (AcmeManagerError, trio.TooSlowError) as check_error:
+                skip_reason = str(check_error) or f"the check did not finish within {_PATIENCE:g} s"
                 _log.warning(
                     "fallback CA skipped because it can't issue this certificate. Fix the cause given in the reason "
                     "field, or remove this issuer from the 'fallback' setting",
                     key=wanted.id.key,
                     issuer=name,
-                    reason=why,
+                    reason=skip_reason,
                 )
                 continue
             _log.info(
@@ -87,7 +89,7 @@ class Fallback:
                 cause=cause.name,
                 error=str(error),
             )
-            return found
+            return adapted
         return None
 
     async def instead(self, wanted: Certificate) -> Certificate:
@@ -95,37 +97,42 @@ class Fallback:
 
         Raises IssuanceFailed if that issuer may not issue it, and any error of the check.
         """
-        slow = IssuerUnavailable(
+        timeout_error = IssuerUnavailable(
             f"the certificate was not ordered: checking its new issuer '{wanted.moved_to}' and the CAA records "
             f"took longer than {_PATIENCE:g} s. Try again later"
         )
-        with ending_after(_PATIENCE, slow) as scope:
+        with ending_after(_PATIENCE, timeout_error) as scope:
             return await self._for_stand_in(wanted.moved_to, wanted, scope.deadline)
 
     async def explained(self, error: AcmeManagerError, ordered: Certificate) -> AcmeManagerError:
-        """Return an error of the order for a certificate, with its likely reason. Raises no errors."""
-        told = ""
-        if isinstance(error, IssuanceFailed):
-            with trio.move_on_after(_LOOK_UP) as scope, suppress(AcmeManagerError):
-                cause, (by_dns, _) = classify(error).name, self.base.issuers.choice(ordered)
-                if cause == CAA:
-                    told = await self._forbidding(ordered, scope.deadline)
-                elif cause == CHALLENGE and by_dns and (crowd := await self._crowd(ordered)):
-                    told = f"{error}; {crowd}"
-                elif cause == CHALLENGE and not by_dns and _FROM_AFAR in str(error):
-                    told = f"{error}; {_EVERYWHERE}"
-                elif cause == "dns" and not by_dns and (missing := await self._missing_addresses(ordered)):
-                    told = f"{error}; {missing}"
-        return IssuanceFailed(told, error.problem) if told and isinstance(error, IssuanceFailed) else error
+        """Return an order's error, extended by its likely cause if one is found. Raises no errors."""
+        if not isinstance(error, IssuanceFailed):
+            return error
+        message = ""
+        with trio.move_on_after(_LOOK_UP) as scope, suppress(AcmeManagerError):
+            cause = classify(error).name
+            uses_dns, _ = self.base.issuers.choice(ordered)
+            hint = ""
+            if cause == CAA:
+                message = await self._forbidding(ordered, scope.deadline)
+            elif cause == CHALLENGE and uses_dns:
+                hint = await self._crowd(ordered)
+            elif cause == CHALLENGE and _FROM_AFAR in str(error):
+                hint = _EVERYWHERE
+            elif cause == "dns" and not uses_dns:
+                hint = await self._missing_addresses(ordered)
+            if hint:
+                message = f"{error}; {hint}"
+        return IssuanceFailed(message, error.problem) if message else error
 
     async def _forbidding(self, ordered: Certificate, until: float) -> str:
-        """Return which CAA record forbids a certificate, and what to change; empty if we see none that does."""
-        facts = await self.base.issuers.get(ordered.issuer).facts(until)
+        """Describe the CAA record that forbids a certificate, and the fix; empty if no such record is found."""
+        issuer_info = await self.base.issuers.get(ordered.issuer).facts(until)
         method = self.base.issuers.solver_for(ordered).type
-        for name, one in (await judge_caa(self._lookup, facts, ordered.identifiers, method)).items():
-            if one.allowed is False:
-                told = f"issuer '{ordered.issuer}': CAA records do not allow this CA to issue for {name}"
-                return f"{told}: {one.why}; {one.remedy}"
+        for name, verdict in (await judge_caa(self._lookup, issuer_info, ordered.identifiers, method)).items():
+            if verdict.allowed is False:
+                problem = f"issuer '{ordered.issuer}': CAA records do not allow this CA to issue for {name}"
+                return f"{problem}: {verdict.why}; {verdict.remedy}"
         return ""
 
     async def _missing_addresses(self, ordered: Certificate) -> str:
@@ -135,41 +142,42 @@ class Fallback:
         return f"{failed.detail}; {failed.remedy}" if failed else ""
 
     async def _crowd(self, ordered: Certificate) -> str:
-        """Return which name has so many other records that a CA may not have read ours; empty if none has."""
-        for name in dict.fromkeys(record_name(one) for one in ordered.identifiers):
-            if self._lookup.rules(name).ask_authoritative:  # resolvers would remember if there is none
-                found = await self._lookup.records(name, TXT)
-                if len(found.data) > _FIT:
-                    told = f"{found.name} has {len(found.data)} other TXT records"
-                    return f"{told}: delete the stale records, because the CA may not read that many"
+        """Describe a name with so many TXT records that the CA may have missed the challenge; empty if there is none."""
+        for name in dict.fromkeys(record_name(identifier) for identifier in ordered.identifiers):
+            if self._lookup.rules(name).ask_authoritative:  # resolvers would cache a negative response
+                txt_records = await self._lookup.records(name, TXT)
+                if len(txt_records.data) > _FIT:
+                    problem = f"{txt_records.name} has {len(txt_records.data)} other TXT records"
+                    return f"{problem}: delete the stale records, because the CA may not read that many"
         return ""
 
     async def _for_stand_in(self, name: str, wanted: Certificate, until: float) -> Certificate:
-        """Adapt the request to another issuer. Raises IssuanceFailed if that may not issue, and any error of the check.
+        """Adapt a request to another issuer. Raises IssuanceFailed if CAA forbids it, and any error of the check.
 
-        Where nobody can tell, a fallback is not asked, but one that somebody has moved the certificate to is.
+        If the CAA check is inconclusive, a fallback issuer is skipped, but an issuer that a user chose is used.
         """
-        facts = await self.base.issuers.get(name).facts(until)
-        found = _in_terms_of(facts, replace(wanted, issuer=name))
-        chosen = name == wanted.moved_to
-        method = self.base.issuers.solver_for(found).type
-        for one, verdict in (await judge_caa(self._lookup, facts, found.identifiers, method)).items():
-            if not (chosen if verdict.allowed is None else verdict.allowed):
+        issuer_info = await self.base.issuers.get(name).facts(until)
+        adapted = _in_terms_of(issuer_info, replace(wanted, issuer=name))
+        is_chosen_by_user = name == wanted.moved_to
+        method = self.base.issuers.solver_for(adapted).type
+        for name, verdict in (await judge_caa(self._lookup, issuer_info, adapted.identifiers, method)).items():
+            is_allowed = is_chosen_by_user if verdict.allowed is None else verdict.allowed
+            if not is_allowed:
                 raise IssuanceFailed(
-                    f"the CAA check did not confirm that this CA is allowed to issue for {one}: {verdict.why}. "
+                    f"the CAA check did not confirm that this CA is allowed to issue for {name}: {verdict.why}. "
                     "Allow this CA in the CAA records, or use another issuer"
                 )
-        return found
+        return adapted
 
 
 def _is_about_csr(error: AcmeManagerError) -> bool:
-    """Return whether a CA has refused a CSR: others may accept one that we have made."""
+    """Return True if the CA rejected the CSR. Another CA may accept a CSR that the server generated."""
     problem = error.problem if isinstance(error, IssuanceFailed) else None
     return problem is not None and problem.code == "badCSR"
 
 
 def _in_terms_of(facts: IssuerFacts, wanted: Certificate) -> Certificate:
-    """Drop what this CA does not support: a profile that it lacks, a lifetime if it accepts none."""
+    """Drop the options that a CA does not support: an unknown profile, or a lifetime if it accepts none."""
     return replace(
         wanted,
         profile=wanted.profile if wanted.profile in facts.profiles else "",

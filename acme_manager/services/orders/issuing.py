@@ -1,10 +1,10 @@
-"""The story of an order, from the wish to the stored certificate. The process may die between any two of its steps.
+"""Runs an order from the request to the stored certificate. The process may die between any two steps.
 
-placed at a CA -> in the journal -> challenges -> CSR -> certificate -> storage -> the old one revoked, if asked ->
-forgotten. The steps from the first to the certificate are in driver.py.
+The steps are: place the order at a CA, write its record, solve the challenges, send the CSR, download the certificate,
+store it, revoke the old one if requested, and delete the record. The steps up to the download are in driver.py.
 
-The order's record is written before anything becomes visible, and deleted last. A process that finds a record can tell
-from the versions of the stored secret whether the certificate has already been stored.
+The record is written before anything becomes visible, and deleted last. A process that finds a record can tell from the
+versions of the stored secret whether the certificate has already been stored.
 """
 
 from __future__ import annotations
@@ -66,15 +66,15 @@ from acme_manager.services.runtime.jobs import InterimAnswer, Job
 
 _log = structlog.get_logger(__name__)
 
-RECENT = 0.25  # seconds; whoever takes over needs longer to begin, and the lease is checked in any case
+RECENT = 0.25  # a new leader needs longer to start, and the lease is checked anyway
 
 _FORGET_SECONDS = 10.0
-_LONGEST = 14 * 86400.0  # seconds that an order may go on
+_LONGEST = 14 * 86400.0  # how long an order may continue
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Issuing:
-    """Carries out orders. Its methods run inside jobs (jobs.py)."""
+    """Runs certificate orders. Its methods are called inside jobs (jobs.py)."""
 
     base: Base
     store: CertificateStore
@@ -96,22 +96,23 @@ class Issuing:
         reason: str,
         heeded: tuple[str, ...] = (),
     ) -> StoredCertificate:
-        """Have `wanted` issued, and store it; with `revoke`, then revoke the certificate it replaces, for that reason.
+        """Obtain and store a certificate. If `revoke` gives a reason, then revoke the certificate that it replaces.
 
-        `before` is the certificate as it was when that was requested: labels that have been edited since stay, unless
-        the request has others itself.
-        `reason` is why it is issued, for the log; `heeded` are the operations that were open when it was requested.
-        Raises what the steps of ports.Issuer raise, and StorageUnavailable as long as nothing has been issued.
+        `previous` is the certificate at the time of the request: labels that were edited since are preserved, unless
+        the request changes them too. `reason` is for the log. `applied_operation_ids` are the bulk operations that were
+        open at the time of the request.
+
+        Raises the errors of the steps of ports.Issuer, and StorageUnavailable as long as nothing has been issued.
         """
         with self._noted(wanted, reason):
-            began = trio.current_time()
+            started_at = trio.current_time()
             current, version = await self._stored(wanted.id)
             if before is not None and current is not None:
                 wanted = changes.with_edits_since(wanted, before, current.certificate)
-            earlier = await self._earlier(wanted, current, version)
-            if isinstance(earlier, StoredCertificate):
-                return earlier
-            record = earlier or await self._new(wanted, current, version, heeded, revoke)
+            recovered = await self._earlier(wanted, current, version)
+            if isinstance(recovered, StoredCertificate):
+                return recovered
+            record = recovered or await self._new(wanted, current, version, heeded, revoke)
             order = Order(
                 record=attrs.evolve(record, revoke=revoke),
                 job=job,
@@ -134,7 +135,7 @@ class Issuing:
                 renewal_date=stored.certificate.renewal_date,
                 renewal_count=stored.certificate.renewal_count,
                 reason=reason,
-                seconds=round(trio.current_time() - began, 3),
+                seconds=round(trio.current_time() - started_at, 3),
             )
             notice = shortened_lifetime(stored.certificate)
             if notice:
@@ -157,13 +158,13 @@ class Issuing:
             return stored
 
     def _longest(self, current: StoredCertificate | None) -> float:
-        """Return for how many seconds the order for what replaces a certificate may go on without its callers."""
-        life = life_of(current.certificate) if current else None
-        return min(_LONGEST, life.patience(self.base.clock.now()).total_seconds()) if life else _LONGEST
+        """Return how many seconds the order that replaces `current` may continue without its callers."""
+        validity = life_of(current.certificate) if current else None
+        return min(_LONGEST, validity.patience(self.base.clock.now()).total_seconds()) if validity else _LONGEST
 
     @contextmanager
     def _noted(self, wanted: Certificate, reason: str) -> Iterator[None]:
-        """Show the attempt, and how it ends."""
+        """Record the block as an issuance attempt, with its result."""
         request = None if self.store.knows(wanted.id) else wanted
         try:
             with self.attempts.noted(wanted.id, reason, request=request):
@@ -173,42 +174,44 @@ class Issuing:
             raise
 
     async def _stored(self, id: CertificateId) -> tuple[StoredCertificate | None, int]:
-        """Return what the new certificate replaces, and the version of the secret."""
-        ordered = self.open_orders.of(id) is not None
-        if not ordered and not self.store.knows(id):
-            return None, 0  # most likely new; if not, `keep` finds out
+        """Return the certificate that the order replaces, and the version of its secret."""
+        has_open_order = self.open_orders.of(id) is not None
+        if not has_open_order and not self.store.knows(id):
+            return None, 0  # most likely new; if not, the write detects the conflict
         current, version = await self.store.read_version(id)
-        return (current, version) if ordered or current is not None else await self.store.read_lost(id)
+        return (current, version) if has_open_order or current is not None else await self.store.read_lost(id)
 
     async def _earlier(
         self, wanted: Certificate, current: StoredCertificate | None, version: int
     ) -> OrderRecord | StoredCertificate | None:
-        """Return the order for the same that an earlier process has left, or its certificate; None if there is none."""
-        left = self.open_orders.of(wanted.id)
-        if left is None:
+        """Return the resumable order of an earlier process for the same request, or its certificate, or None."""
+        record = self.open_orders.of(wanted.id)
+        if record is None:
             return None
-        same = changes.comparable(left.certificate) == changes.comparable(wanted)
-        if current is not None and (edited := await self._edited(left, current, version)) is not None:
-            wanted = edited.certificate if same else wanted
-            left = edited
-        match fate(left, wanted, version, gone=current is None):
+        is_same_request = changes.comparable(record.certificate) == changes.comparable(wanted)
+        edited = await self._edited(record, current, version) if current is not None else None
+        if edited is not None:
+            if is_same_request:
+                wanted = edited.certificate
+            record = edited
+        match fate(record, wanted, version, gone=current is None):
             case Fate.SETTLE:
-                await self.open_orders.settle(left)
-                if same and current is not None:
+                await self.open_orders.settle(record)
+                if is_same_request and current is not None:
                     self.store.publish(current)
                     return current
             case Fate.ABANDON:
-                await self.open_orders.abandon(left)
-            case Fate.GO_ON:  # perhaps with other labels, but with its key
+                await self.open_orders.abandon(record)
+            case Fate.GO_ON:  # keeps the order's key; labels may differ
                 # `replaces` is not in the record, see OrderRecord.
-                replaces = replaced(wanted, current) if left.ordered.issuer == wanted.next_issuer else ""
-                return attrs.evolve(left.with_csr_of(wanted), certificate=wanted, replaces=replaces)
+                replaces = replaced(wanted, current) if record.ordered.issuer == wanted.next_issuer else ""
+                return attrs.evolve(record.with_csr_of(wanted), certificate=wanted, replaces=replaces)
         return None
 
     async def _edited(self, record: OrderRecord, current: StoredCertificate, version: int) -> OrderRecord | None:
-        """Return the record with what people have edited since the order: labels, the renewal window.
+        """Return the record with the edits that users made since the order, such as labels or the renewal window.
 
-        None if nothing is newer, or if that is another certificate.
+        Return None if storage has no newer version, or if that version is a different certificate.
         """
         if not 0 < record.expected < version:
             return None
@@ -244,8 +247,8 @@ class Issuing:
         )
 
     async def _have_issued(self, order: Order) -> IssuedChain:
-        """Order from the certificate's own CA, else from one that stands in. Raises what the first one raises."""
-        first: AcmeManagerError | None = None
+        """Order from the certificate's own CA, then from its fallback CAs. Raises the error of the first CA."""
+        first_failure: AcmeManagerError | None = None
         tried = {order.issuer}
         while True:
             try:
@@ -254,44 +257,44 @@ class Issuing:
                 if isinstance(error, CertificateRejected) and self.base.issuers.is_private_ca(order.issuer):
                     await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
                 failure = await self.fallback.explained(error, order.record.ordered)
-            first = first or failure
-            wanted = order.record.certificate
-            following = await self.fallback.after(failure, wanted, tried)
-            if following is None:
-                raise first
-            # Once placed, the next order replaces this one in storage; what this one has left in DNS is removed first.
-            left = self.open_orders.of(wanted.id)
-            if left is not None:
-                await self.open_orders.try_to_clean_up(left)
-            stand_in = following if following != wanted else None
-            order.record = attrs.evolve(order.record, stand_in=stand_in, replaces="", order=PlacedOrder(""))
+            first_failure = first_failure or failure
+            requested = order.record.certificate
+            next_request = await self.fallback.after(failure, requested, tried)
+            if next_request is None:
+                raise first_failure
+            # The next order will replace this one in storage, so remove this one's DNS records first.
+            failed_record = self.open_orders.of(requested.id)
+            if failed_record is not None:
+                await self.open_orders.try_to_clean_up(failed_record)
+            fallback_request = next_request if next_request != requested else None
+            order.record = attrs.evolve(order.record, stand_in=fallback_request, replaces="", order=PlacedOrder(""))
 
     async def _order_at_ca(self, order: Order) -> IssuedChain:
         record = order.record
-        wanted = record.certificate
+        requested = record.certificate
         ordered = record.ordered
         placed = record.order
         solver = self.base.issuers.solver_for(ordered)
         if placed.url:
-            copy = self.spool.load(wanted.id, placed.url)
-            if copy and belong_together(copy, record.csr):
+            spooled_chain = self.spool.load(requested.id, placed.url)
+            if spooled_chain and belong_together(spooled_chain, record.csr):
                 await solver.remove(placed.traces)
-                await self._validate_copy(record, copy)
-                return IssuedChain(copy, "")
+                await self._validate_copy(record, spooled_chain)
+                return IssuedChain(spooled_chain, "")
         else:  # first, because hooks can be slow, and can refuse
             if isinstance(solver, DnsSolver):
                 solver.check_open()
-            dns, _ = self.base.issuers.choice(ordered)
-            await self._ask_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns))
+            dns_provider, _ = self.base.issuers.choice(ordered)
+            await self._ask_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
         async with AsyncExitStack() as slot:
-            # Before the time limit and the budget, since others cause the wait.
+            # Wait before the timeout starts and the budget is charged, since other orders cause the wait.
             issuer = await self._with_slot(ordered.issuer, slot)
             await self.base.ring.confirm(recent=RECENT)
             state = self.base.state
-            current = state.certificates.get(wanted.id.key) if record.replaces else None
-            counted = state.order_for(ordered.issuer, ordered.identifiers, current, self.base.clock.now())
-            budget = self.budgets.ordering(ordered.issuer, counted, resumed=bool(placed.url))
-            self.attempts.watch(wanted.id, ordered.issuer, solver)
+            current = state.certificates.get(requested.id.key) if record.replaces else None
+            counted_order = state.order_for(ordered.issuer, ordered.identifiers, current, self.base.clock.now())
+            budget = self.budgets.ordering(ordered.issuer, counted_order, resumed=bool(placed.url))
+            self.attempts.watch(requested.id, ordered.issuer, solver)
             try:
                 async with order.at_ca(slot):
                     with budget:
@@ -300,7 +303,7 @@ class Issuing:
                 raise  # the order may still succeed, perhaps with the next leader: its record stays
             except AcmeManagerError:
                 with trio.move_on_after(_FORGET_SECONDS, shield=True):
-                    await self.open_orders.forget(self.open_orders.of(wanted.id))
+                    await self.open_orders.forget(self.open_orders.of(requested.id))
                 raise
 
     async def _validate_copy(self, record: OrderRecord, chain: str) -> None:
@@ -319,27 +322,27 @@ class Issuing:
             raise rejection.of_issuer(issuer) from rejection
 
     async def _ask_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
-        """Return once all hooks have accepted an order. Raises OrderRefused at the first that does not.
+        """Run all pre-issuance hooks. Raises OrderRefused at the first hook that rejects the order.
 
-        Each is given the names, the issuer and the kind of challenge. Its output is only written to our log.
+        Each hook gets the names, the issuer and the challenge type. Its output is only written to the server's log.
         """
         arguments = [",".join(map(str, identifiers)), issuer, "dns" if dns else "http"]
         for plugin in self.base.context.settings.common.plugins:
             if plugin.type != HOOK:
                 continue
             try:
-                done = await self.base.context.plugins.run(plugin, HOOK, arguments)
+                result = await self.base.context.plugins.run(plugin, HOOK, arguments)
             except PluginFailed as error:
                 raise OrderRefused(
                     f"the certificate was not ordered because a pre-issuance hook failed: {error}. Ask an "
                     "administrator to fix the hook in common.plugins"
                 ) from error
-            if done.returncode:
-                why = (
-                    f"the pre-issuance hook '{plugin.name}' rejected the order with exit code {done.returncode}; "
+            if result.returncode:
+                reason = (
+                    f"the pre-issuance hook '{plugin.name}' rejected the order with exit code {result.returncode}; "
                     f"{LEADERS_LOG}"
                 )
-                raise OrderRefused(f"the certificate was not ordered: {why}")
+                raise OrderRefused(f"the certificate was not ordered: {reason}")
 
     async def _with_slot(self, name: str, slot: AsyncExitStack) -> Issuer:
         """Return the issuer once it has a slot. Raises InvalidRequest if it has left the configuration meanwhile."""
@@ -348,31 +351,31 @@ class Issuing:
             await slot.enter_async_context(issuer.slot())
             if self.base.issuers.has(name, issuer):
                 return issuer
-            await slot.aclose()  # it was replaced
+            await slot.aclose()  # a configuration reload replaced the issuer
 
     def _as_stored(self, record: OrderRecord, issued: IssuedChain) -> StoredCertificate:
-        wanted = record.certificate
-        leaf, rest = split_chain(issued.chain)
-        cert = issued.chain if wanted.bundle else leaf
-        facts = describe(leaf)
-        at = facts.issued_at(self.base.clock.now())
+        requested = record.certificate
+        leaf, issuer_chain = split_chain(issued.chain)
+        cert = issued.chain if requested.bundle else leaf
+        cert_info = describe(leaf)
+        issued_at = cert_info.issued_at(self.base.clock.now())
         certificate = replace(
-            wanted,
-            encryption=facts.encryption,
-            serial=facts.serial,
-            expires=format_time(usable_until(issued.chain, at)),
+            requested,
+            encryption=cert_info.encryption,
+            serial=cert_info.serial,
+            expires=format_time(usable_until(issued.chain, issued_at)),
             fingerprint=fingerprint(cert),
-            leaf_sha256=facts.sha256,
-            updated_at=milliseconds(at),
+            leaf_sha256=cert_info.sha256,
+            updated_at=milliseconds(issued_at),
             issued_by=record.stand_in.issuer if record.stand_in else "",
         )
-        counted = self.base.state.issued_at(certificate, milliseconds(at), record.heeded)
-        certificate = replace(certificate, issued_at=counted)
+        effective_issued_at = self.base.state.issued_at(certificate, milliseconds(issued_at), record.heeded)
+        certificate = replace(certificate, issued_at=effective_issued_at)
         due = renewal_date(certificate, self.base.context.settings.common.cert_days_renewal)
         return StoredCertificate(
             certificate=replace(certificate, renewal_date=due),
             cert=cert,
-            ca_issuer=rest,
+            ca_issuer=issuer_chain,
             url=issued.url,
             private_key=record.private_key,
         )
@@ -384,19 +387,21 @@ class Issuing:
         stored = self._as_stored(record, issued)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
-        async def outdated() -> tuple[StoredCertificate, int]:
-            # Ours is the newest certificate, whatever was written meanwhile: a deletion, a change of labels.
+        async def rebuild_after_conflict() -> tuple[StoredCertificate, int]:
+            # The new certificate wins over anything written meanwhile, such as a deletion or a change of labels.
             current, version = await self.store.read_version(id)
             edited = await self._edited(record, current, version) if current is not None else None
             return self._as_stored(edited or record, issued), version
 
-        def not_yet(error: Exception) -> None:
+        def spool_and_notify_callers(error: Exception) -> None:
             self.spool.save(id, url, chain)
-            told = f"the certificate has been issued, and will be stored once storage is available: {error}"
-            order.job.tell(InterimAnswer(StorageUnavailable(told, 10.0)))
+            message = f"the certificate has been issued, and will be stored once storage is available: {error}"
+            order.job.tell(InterimAnswer(StorageUnavailable(message, 10.0)))
 
         try:
-            stored = await self.store.keep(stored, expected=record.expected, outdated=outdated, on_failure=not_yet)
+            stored = await self.store.keep(
+                stored, expected=record.expected, outdated=rebuild_after_conflict, on_failure=spool_and_notify_callers
+            )
         except RecordTooLarge:  # the order's record stays: the next request tries again, without a new order
             self.spool.save(id, url, chain)
             raise

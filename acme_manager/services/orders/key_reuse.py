@@ -49,7 +49,8 @@ class KeyReuse:
             and revoke is not Reason.keyCompromise
             and self._for_order(wanted, current.certificate).keep
         ):
-            if key := await self._load(current):
+            key = await self._load(current)
+            if key:
                 return key
             _log.warning(
                 "the stored private key is missing, damaged or compromised and can't be reused; generating a new key. "
@@ -72,8 +73,9 @@ class KeyReuse:
         return key if isinstance(key, PrivateKey) else None
 
     def at_renewal(self, current: Certificate) -> KeyDecision:
-        """Return what the next renewal does with a certificate's key, whoever generated the key."""
-        if reason := self._why_unsafe(current):
+        """Return whether the next renewal keeps a certificate's key, whoever generated the key."""
+        reason = self._why_unsafe(current)
+        if reason:
             return KeyDecision(keep=False, reason=reason)
         if current.acme_account:
             return KeyDecision(keep=True, reason="unless the ACME client sends a new key")
@@ -89,7 +91,8 @@ class KeyReuse:
             return KeyDecision(keep=False, reason="'reuse_key' is not set")
         if current.csr:
             return KeyDecision(keep=False, reason="the server doesn't have the current key")
-        if reason := self._why_unsafe(current):
+        reason = self._why_unsafe(current)
+        if reason:
             return KeyDecision(keep=False, reason=reason)
         if (wanted.key_type or DEFAULT_KEY_TYPE).lower() != key_type_for(current.encryption):
             return KeyDecision(keep=False, reason="the key type changes")

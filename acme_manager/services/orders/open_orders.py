@@ -1,4 +1,4 @@
-"""Orders that are not finished: what they have left visible, also after their end, and what they have yet to revoke."""
+"""Tracks unfinished orders: their challenge responses, even after the order ends, and their pending revocations."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _log = structlog.get_logger(__name__)
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class OpenOrders:
-    """What the leader knows about them. Their records are in storage too, from which the next leader continues."""
+    """The leader's view of unfinished orders. The records are also in storage, so the next leader can resume them."""
 
     base: Base
     store: CertificateStore
@@ -43,8 +43,10 @@ class OpenOrders:
     left_records: LeftRecords
     acme_clients: AcmeClients
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
-    to_revoke: set[str] = attrs.field(factory=set)  # those already stored; only the old one has yet to be revoked
-    clients_want: dict[str, Certificate] = attrs.field(factory=dict)  # what ACME clients have asked for last, the same
+    to_revoke: set[str] = attrs.field(
+        factory=set
+    )  # keys whose new certificate is stored, but the old one not yet revoked
+    clients_want: dict[str, Certificate] = attrs.field(factory=dict)  # of ACME clients, by key
 
     @property
     def waiting_to_revoke(self) -> int:
@@ -61,9 +63,10 @@ class OpenOrders:
         return list(self.records.values())
 
     async def write(self, record: OrderRecord) -> None:
-        """Store the record of an order that has been placed, instead of the previous one for its certificate.
+        """Store the record of a placed order, replacing the previous record of its certificate.
 
-        Raises NotLeader if the next leader has one already: what that shows could not be cleaned up after its death.
+        Raises NotLeader if the next leader has already written a record: overwriting it would make its challenge
+        responses impossible to clean up if that leader died.
         """
         try:
             await self.order_records.write(record)
@@ -101,7 +104,7 @@ class OpenOrders:
         await self.forget(record)
 
     async def _clean_up(self, record: OrderRecord) -> None:
-        """Remove what an order has left visible. Raises ChallengeFailed."""
+        """Remove an order's challenge responses. Raises ChallengeFailed."""
         try:
             solver = self.base.issuers.solver_for(record.ordered)
         except Rejected as error:  # its issuer or its provider is no longer configured
@@ -115,7 +118,7 @@ class OpenOrders:
         await solver.remove(record.order.traces)
 
     async def try_to_clean_up(self, record: OrderRecord) -> None:
-        """Remove what an order has left visible, as far as possible."""
+        """Remove an order's challenge responses, and only log a failure."""
         try:
             await self._clean_up(record)
         except ChallengeFailed as error:
@@ -127,8 +130,8 @@ class OpenOrders:
             )
 
     async def settle(self, record: OrderRecord) -> None:
-        """Finish an order whose certificate is stored: revoke the old one if requested, and forget the order."""
-        self.to_revoke.add(record.certificate.id.key)  # until then, no operation is done
+        """Finish an order whose certificate is stored: revoke the old one if requested, and delete the record."""
+        self.to_revoke.add(record.certificate.id.key)  # keeps bulk operations from finishing early
         try:
             await self._revoke_old(record)
         except AcmeManagerError as error:
@@ -143,61 +146,64 @@ class OpenOrders:
         await self.forget(self.of(record.certificate.id))
 
     async def revoked_next(self, id: CertificateId, replaced: Sequence[ReadVersion]) -> Collection[int]:
-        """Return which of these versions an order in progress is about to revoke, by number. Every node can tell.
+        """Return the numbers of the versions that an order in progress is about to revoke. Works on any node.
 
         Raises StorageUnavailable, StorageDenied.
         """
         record = await self.order_records.read(id) if replaced else None
         return [
-            one.facts.version
-            for one in replaced
+            version.facts.version
+            for version in replaced
             if record is not None
-            and one.stored is not None
-            and one.facts.version <= record.expected
-            and (record.revoke is not None or self.base.state.revocation_of(one.stored.certificate) is not None)
+            and version.stored is not None
+            and version.facts.version <= record.expected
+            and (record.revoke is not None or self.base.state.revocation_of(version.stored.certificate) is not None)
         ]
 
     def _may_revoke(self, record: OrderRecord) -> bool:
         operations = self.base.state.open_operations
-        return bool(record.expected) and (record.revoke is not None or any(one.revokes for one in operations))
+        return bool(record.expected) and (
+            record.revoke is not None or any(operation.revokes for operation in operations)
+        )
 
     async def _revoke_old(self, record: OrderRecord) -> None:
-        """Revoke the old one and its predecessors if requested, even by an operation that started meanwhile.
+        """Revoke the replaced certificate and its predecessors if requested, even by a later bulk operation.
 
-        If the names' ACME client may still use some of them, only people can tell: the operation's progress asks them.
+        Only a user can tell whether an ACME client still uses some of them, so these are skipped and listed in the bulk
+        operation's progress.
         """
         if not self._may_revoke(record):
             return
         id = record.certificate.id
         reason = record.revoke
         state = self.base.state
-        found, _ = await self.store.read_version(id, record.expected)
-        old = None if found is None else found.certificate
+        stored, _ = await self.store.read_version(id, record.expected)
+        old = None if stored is None else stored.certificate
         if reason is None and old is not None:
             reason = state.revocation_of(old)
         if reason is None:
             return
-        everything = not record.certificate.acme_account or (old is not None and state.ends(old))
-        leaked = old.serial if old is not None and reason is Reason.keyCompromise else ""
-        spared = await self.revocations.revoke_replaced(
-            id, reason, upto=record.expected, spare_clients=not everything, leaked=leaked
+        revoke_all = not record.certificate.acme_account or (old is not None and state.ends(old))
+        leaked_serial = old.serial if old is not None and reason is Reason.keyCompromise else ""
+        skipped_serials = await self.revocations.revoke_replaced(
+            id, reason, upto=record.expected, spare_clients=not revoke_all, leaked=leaked_serial
         )
-        if spared:
+        if skipped_serials:
             _log.warning(
                 "earlier versions of this certificate (see 'serials') were not revoked because an ACME client may "
                 "still use them; revoke them by serial number once the client has installed the newest version",
                 key=id.key,
-                serials=spared,
+                serials=skipped_serials,
             )
-        if spared and old is not None:
+        if skipped_serials and old is not None:
             state.note_spared(old)
 
     async def forget(self, record: OrderRecord | None) -> None:
-        """Delete the record of an order that needs nothing more."""
+        """Delete the record of a finished order. A storage failure is only logged."""
         if record is None:
             return
         try:
-            await self.left_records.save()  # until then, the record of the order has them
+            await self.left_records.save()  # until now, only the order's record lists them
             await self.order_records.forget(record)
         except AcmeManagerError as error:
             # It stays in `records`: the next order replaces the record, a deletion removes it.
@@ -218,22 +224,22 @@ class OpenOrders:
 
 _AT_ONCE = 4
 _PAUSES = Pauses(60.0, 3600.0)
-_SHOWN = timedelta(hours=1)  # by then, DNS shows what a provider has
-_KEPT = timedelta(days=30)  # by then, the provider or the zone is gone for good
+_SHOWN = timedelta(hours=1)  # by then, DNS reflects the provider's records
+_KEPT = timedelta(days=30)  # by then, the provider or the zone no longer exists
 
 
 @attrs.define(kw_only=True, eq=False)
 class LeftRecords:
-    """TXT records that an order could not remove: the leader keeps trying, and storage has them for the next one.
+    """Retries the removal of TXT records that an order left behind, and stores them for the next leader.
 
-    Orders add them to `solvers.records.left`.
+    Orders add such records to `solvers.records.left`.
     """
 
     solvers: DnsSolvers
     storage: Storage
     clock: Clock
     prefix: str  # of the certificates in storage
-    # By path: when to try again to remove a record, and the pauses after that.
+    # By path: the time of the next attempt, and the backoff delays after that.
     _next: dict[str, tuple[float, Iterator[float]]] = attrs.field(factory=dict, init=False)
 
     async def save(self) -> None:
@@ -248,42 +254,44 @@ class LeftRecords:
             self.solvers.records.left.pop(record, None)
 
     async def run_once(self) -> Mapping[str, int]:
-        """Try to remove the records whose turn it is. Raises StorageUnavailable, StorageDenied."""
+        """Try to remove the records that are due. Raises StorageUnavailable, StorageDenied."""
         await self.save()
         paths = await self.storage.list(keys.LEFT_RECORD.at(self.prefix))
         self._next = {path: self._next[path] for path in paths if path in self._next}
         due = [path for path in paths if path not in self._next or self._next[path][0] <= trio.current_time()]
-        gone = sum(await together(self._settle, due, at_once=_AT_ONCE))
-        return {"removed": gone, "left": len(paths) - gone}
+        removed = sum(await together(self._settle, due, at_once=_AT_ONCE))
+        return {"removed": removed, "left": len(paths) - removed}
 
     async def _settle(self, path: str) -> bool:
         """Try to remove one record, and return whether it needs no further attention."""
         value = (await self.storage.get(path)).value
-        if value is not None and (why := await self._remove(value)):
+        failure = await self._remove(value) if value is not None else ""
+        if value is not None and failure:
             if not self._is_older(value, _KEPT):
-                pauses = self._next[path][1] if path in self._next else iter(_PAUSES)
-                pause = next(pauses)
-                self._next[path] = trio.current_time() + pause, pauses
+                delays = self._next[path][1] if path in self._next else iter(_PAUSES)
+                delay = next(delays)
+                self._next[path] = trio.current_time() + delay, delays
                 _log.info(
                     "challenge TXT record could not be removed from DNS; removal will be retried. No action is needed "
                     "yet",
                     name=value.get("name"),
-                    reason=why,
-                    next_in=pause,
+                    reason=failure,
+                    next_in=delay,
                 )
                 return False
             _log.error(
                 "giving up on removing a challenge TXT record after 30 days; delete the record from DNS manually",
                 name=value.get("name"),
-                reason=why,
+                reason=failure,
             )
         await self.storage.purge(path)
         return True
 
     async def _remove(self, value: Mapping[str, str]) -> str:
-        """Remove a record; return why that failed, or an empty string.
+        """Remove a TXT record. Return the reason for a failure, or an empty string.
 
-        Providers call a record that is gone by many names. Those that remove all of a name with the first say so, too.
+        Providers report a missing record with many different errors, including providers that remove all records of a
+        name at once. So after an error, DNS is queried to see whether the record still exists.
         """
         try:
             record = record_of(value)
@@ -294,7 +302,7 @@ class LeftRecords:
         except DnsFailed as error:
             if not self._is_older(value, _SHOWN) or not await self.solvers.is_gone(record):
                 return str(error)
-        except Exception as error:  # noqa: BLE001 a bug in a provider must not keep the records of others
+        except Exception as error:  # noqa: BLE001 a bug in one provider must not block the others
             _log.exception(
                 "the DNS provider failed unexpectedly while removing a challenge TXT record; removal will be retried. "
                 "Please report this as a bug",
@@ -308,11 +316,11 @@ class LeftRecords:
     def _is_older(self, value: Mapping[str, str], age: timedelta) -> bool:
         try:
             return self.clock.passed() - datetime.fromisoformat(value["left_at"]) > age
-        except (KeyError, TypeError, ValueError):  # edited by hand
+        except (KeyError, TypeError, ValueError):  # edited manually
             return True
 
 
 def _name(record: TxtRecord) -> str:
-    """Return a name for the record that is the same for every order, and short."""
+    """Return a short storage name for a TXT record that is the same for every order."""
     parts = (record.provider, record.credentials, record.name, record.value)
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32]

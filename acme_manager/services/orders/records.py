@@ -1,12 +1,12 @@
 """The records of orders in progress: enough for another process to resume an order, or to clean up after it.
 
 A record has the order's URL, the CSR, the private key if the server created it, and the challenge responses to publish,
-such as DNS records. It is stored below the certificate prefix, where the Go original's policy lets us write; that
+such as DNS records. It is stored below the certificate prefix, where the Go original's policy allows writes; that
 program sees a secret without a certificate.
 
-From version 2 of records on (domain/formats.py), a record has nothing twice, so that an order with the most names that
-we accept fits into storage: no CSR if it is the caller's own, no leaf that is in storage, and of the stand-in only what
-differs.
+From format 2 on (domain/formats.py), a record has no duplicate data, so that an order with the maximum number of names
+fits into storage. It omits the caller's own CSR and the replaced leaf, and has only the fields in which the request to
+a fallback issuer differs.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class OrderRecord:
     revoke: Reason | None = None  # why to revoke the certificate of that version once the new one is stored
     replaces: str = attrs.field(default="", repr=False)  # PEM of the leaf that the order tells the CA it replaces
     stand_in: Certificate | None = None  # the certificate as requested from a fallback issuer
-    heeded: tuple[str, ...] = ()  # IDs of the operations that were open when it was requested
+    heeded: tuple[str, ...] = ()  # the bulk operations that were open at the request
     order: PlacedOrder
 
     @property
@@ -66,7 +66,7 @@ class OrderRecord:
 
     @property
     def request(self) -> OrderRequest:
-        """What that issuer is asked for."""
+        """The request that is sent to that issuer."""
         ordered = self.ordered
         return OrderRequest(
             identifiers=self.certificate.identifiers,
@@ -78,17 +78,17 @@ class OrderRecord:
         )
 
     def with_csr_of(self, wanted: Certificate) -> OrderRecord:
-        """Return it with the CSR of the caller's latest request, if the key is the caller's."""
+        """Return a copy with the CSR of the caller's latest request, if the key is the caller's."""
         if not wanted.csr:
             return self
-        stand_in = self.stand_in and replace(self.stand_in, quoted_csr=wanted.quoted_csr)
-        return attrs.evolve(self, csr=parse_csr(wanted.csr).der, stand_in=stand_in)
+        fallback_request = self.stand_in and replace(self.stand_in, quoted_csr=wanted.quoted_csr)
+        return attrs.evolve(self, csr=parse_csr(wanted.csr).der, stand_in=fallback_request)
 
 
 class OrderRecords:
-    """The order records in storage. `format` returns the version of records to write.
+    """Stores order records. `get_format` returns the record format to write.
 
-    `replaces` is not read back: the leaf is in storage.
+    `OrderRecord.replaces` is not read back: the leaf is in storage.
     """
 
     def __init__(self, storage: Storage, prefix: str, format: Callable[[], int]) -> None:
@@ -134,24 +134,24 @@ class OrderRecords:
     async def take(self, id: CertificateId) -> OrderRecord | None:
         """Return the newest record of a certificate's order, whoever wrote it, so that `write` can replace it."""
         key = keys.ORDER.at(self._prefix, id)
-        found = await self._storage.get_current(key)
-        self._versions[key] = found.version
-        return _readable(found.value)
+        entry = await self._storage.get_current(key)
+        self._versions[key] = entry.version
+        return _readable(entry.value)
 
     async def read_all(self) -> Sequence[OrderRecord]:
         """Return every record that can be read, for use after a start."""
         records = []
         self._versions.clear()
         for key in await self._storage.list(keys.ORDER.at(self._prefix)):
-            found = await self._storage.get(key)
-            value = found.value
-            self._versions[key] = found.version
+            entry = await self._storage.get(key)
+            value = entry.value
+            self._versions[key] = entry.version
             try:
                 if value is not None:
                     records.append(_from_json(value))
                     if without_pasted_keys(value) is not value:
                         await self._write_without_keys(key, records[-1])
-            except ValueError as error:  # written by another version, or edited by hand
+            except ValueError as error:  # written by another release, or edited manually
                 _log.error(
                     "unfinished order in storage can't be read and will not be resumed; request or renew the "
                     "certificate again",
@@ -182,38 +182,39 @@ def _readable(value: Mapping[str, Any] | None) -> OrderRecord | None:
 
 
 def _to_json(record: OrderRecord) -> dict[str, Any]:
-    wanted = certificate_to_json(record.certificate)
-    return wanted | {
+    requested = certificate_to_json(record.certificate)
+    return requested | {
         "order_url": record.order.url,
         "order_csr": "" if record.certificate.csr else base64.b64encode(record.csr).decode(),
         "order_traces": [dict(trace) for trace in record.order.traces],
         "order_expected": record.expected,
         "order_revoke": record.revoke is not None,
         "order_revoke_reason": record.revoke,
-        "order_instead": _changes(wanted, certificate_to_json(record.stand_in)) if record.stand_in else None,
+        "order_instead": _changes(requested, certificate_to_json(record.stand_in)) if record.stand_in else None,
         "order_heeded": list(record.heeded),
         "private_key": record.private_key,
     }
 
 
 def _changes(wanted: Mapping[str, Any], stand_in: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of the stand-in that differ; None for those that it lacks."""
+    """Return the fields in which the fallback request differs; None for each field that it lacks."""
     return {name: stand_in.get(name) for name in {**wanted, **stand_in} if stand_in.get(name) != wanted.get(name)}
 
 
 def _from_json(value: Mapping[str, Any]) -> OrderRecord:
     """Parse a record. Raises ValueError if it is invalid."""
     try:
-        certificate, csr = certificate_from_json(value), base64.b64decode(value["order_csr"])
+        certificate = certificate_from_json(value)
+        csr = base64.b64decode(value["order_csr"])
         keys.check_key(certificate.id.key)
         traces: Sequence[Trace] = value.get("order_traces") or json.loads(value.get("order_traces_text") or "[]")
-        number = value.get("order_revoke_reason")  # missing in records of versions that supported only one reason
+        reason_code = value.get("order_revoke_reason")  # missing in records of releases with only one reason
         return OrderRecord(
             certificate=certificate,
             csr=parse_csr(certificate.csr).der if certificate.csr and not csr else csr,
             private_key=value.get("private_key") or "",
             expected=int(value["order_expected"]),
-            revoke=(Reason.superseded if number is None else Reason(number)) if value.get("order_revoke") else None,
+            revoke=_parse_revocation_reason(reason_code) if value.get("order_revoke") else None,
             stand_in=_stand_in(value, certificate),
             heeded=tuple(value.get("order_heeded") or ()),
             order=PlacedOrder(value["order_url"], tuple(traces)),
@@ -222,31 +223,35 @@ def _from_json(value: Mapping[str, Any]) -> OrderRecord:
         raise ValueError(f"invalid order record: {type(error).__name__}: {error}") from error
 
 
+def _parse_revocation_reason(reason_code: int | None) -> Reason:
+    return Reason.superseded if reason_code is None else Reason(reason_code)
+
+
 def _stand_in(value: Mapping[str, Any], certificate: Certificate) -> Certificate | None:
-    whole = value.get("order_stand_in")
-    changes = value.get("order_instead")
-    if whole:
-        return certificate_from_json(whole)
-    return certificate_from_json({**certificate_to_json(certificate), **changes}) if changes else None
+    full_request = value.get("order_stand_in")
+    changed_fields = value.get("order_instead")
+    if full_request:
+        return certificate_from_json(full_request)
+    return certificate_from_json({**certificate_to_json(certificate), **changed_fields}) if changed_fields else None
 
 
 _ORDER = ".order"
-_LONGEST = 240  # bytes of a file's name without its ending; file systems take 255
+_LONGEST = 240  # file systems allow 255 bytes, including the suffix
 
 
 class Spool:
     """Copies on disk of certificates that were issued, but are not in storage yet.
 
-    With the order's record, any node can fetch the certificate from the CA again; a copy helps if the CA no longer has
-    it. It contains no key. If another node stores the certificate, the copy stays, so it has its order's URL beside it:
-    `<root>/<owner>/<issuer>/<domain>.crt` and `….order`, readable only by the server's user.
+    With the order's record, any node can download the certificate from the CA again; a copy helps if the CA no longer
+    has it. A copy contains no key. It stays behind if another node stores the certificate, so the order's URL is saved
+    beside it: `<root>/<owner>/<issuer>/<domain>.crt` and `….order`, readable only by the server's user.
     """
 
     def __init__(self, root: Path | None) -> None:
         self._root = root
 
     def save(self, id: CertificateId, order: str, chain: str) -> None:
-        """Write the copy of what the order with that URL yielded. A disk error is only logged."""
+        """Write a copy of the chain that an order yielded. A disk error is only logged."""
         path = self._path(id)
         if path is None:
             return
@@ -265,10 +270,12 @@ class Spool:
             )
 
     def load(self, id: CertificateId, order: str) -> str:
-        """Return the copy of what the order with that URL yielded; empty if there is none."""
+        """Return the copy of the chain that an order yielded; empty if there is none."""
         path = self._path(id)
         try:
-            return path.read_text() if path is not None and path.with_suffix(_ORDER).read_text() == order else ""
+            if path is None or path.with_suffix(_ORDER).read_text() != order:
+                return ""
+            return path.read_text()
         except OSError:
             return ""
 
@@ -292,5 +299,7 @@ class Spool:
         if self._root is None:
             return None
         parts = [file_safe(part) for part in id.key.split("/")]
-        short = [part if len(part.encode()) <= _LONGEST else sha256(part.encode()).hexdigest() for part in parts]
-        return self._root / f"{'/'.join(short)}.crt"
+        shortened_parts = [
+            part if len(part.encode()) <= _LONGEST else sha256(part.encode()).hexdigest() for part in parts
+        ]
+        return self._root / f"{'/'.join(shortened_parts)}.crt"

@@ -1,4 +1,4 @@
-"""What an order is to replace, and what becomes of one that an earlier process has left. Pure."""
+"""Pure decisions: which certificate an order replaces, and what to do with an interrupted order."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ class Fate(enum.Enum):
 
 
 def fate(left: OrderRecord, wanted: Certificate, version: int, *, gone: bool) -> Fate:
-    """Return what to do with it. `version` is that of the stored secret; `gone` says that it has no certificate.
+    """Decide what to do with an interrupted order.
 
-    `expected` is the version that the order's certificate was to replace, so this tells what has happened since.
+    `version` is that of the stored secret; `is_deleted` means that the secret has no certificate. `record.expected` is
+    the version that the order was to replace, so comparing them shows what has happened since.
     """
     if not gone and version > left.expected:
         return Fate.SETTLE
@@ -36,7 +37,7 @@ def replaced(wanted: Certificate, current: StoredCertificate | None) -> str:
     if current is None or wanted.next_issuer != current.certificate.actual_issuer:
         return ""
     try:
-        shared = set(wanted.identifiers) & set(current.certificate.identifiers)
-        return split_chain(current.cert)[0] if shared else ""
+        common_names = set(wanted.identifiers) & set(current.certificate.identifiers)
+        return split_chain(current.cert)[0] if common_names else ""
     except (ValueError, AcmeManagerError):  # a record of another program
         return ""

@@ -27,7 +27,7 @@ def make_issuing(
     reports: Reports,
     acme_clients: AcmeClients,
 ) -> Issuing:
-    """Make the path of an order."""
+    """Create the service that runs orders, with its stores."""
     context = base.context
     storage = base.storage
     prefix = base.prefix

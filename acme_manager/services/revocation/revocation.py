@@ -1,4 +1,4 @@
-"""Revocation at the CAs that issued certificates: of one, of all its versions, and what is still to be revoked."""
+"""Revokes certificates at their CAs: one version or all of them, with retries for failed revocations."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ class Revoker:
     async def revoke(self, stored: StoredCertificate, reason: int | None = None, *, key_known: bool = False) -> bool:
         """Revoke a certificate at the CA that issued it, and return whether it was valid until then.
 
-        With `key_known`, others may have its private key, whatever the reason says. Raises what Issuer.revoke and
-        Cluster.confirm raise, and IssuerUnavailable if the CA takes too long.
+        `key_compromised` marks the private key as leaked, whatever `reason` says. Raises the errors of Issuer.revoke
+        and Cluster.confirm, and IssuerUnavailable if the CA takes too long.
         """
         if not stored.cert:
             _log.warning(
@@ -79,13 +79,13 @@ class Revoker:
         with suppress(Unavailable, InvalidRequest):
             prevent_key_reuse(self.base, self.revoked, stored, leaked=key_known or reason == Reason.keyCompromise)
         issuer = self.base.issuers.get(stored.certificate.actual_issuer)
-        limit = self.base.context.settings.common.cert_timeout
-        slow = IssuerUnavailable(
-            f"the CA did not revoke the certificate within {limit:g} s (common.cert_timeout): try again later"
+        timeout = self.base.context.settings.common.cert_timeout
+        timeout_error = IssuerUnavailable(
+            f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )
-        with ending_after(limit, slow) as scope:
+        with ending_after(timeout, timeout_error) as scope:
             was_valid = await _revoke_at(issuer, stored, reason, scope.deadline)
-        with suppress(Unavailable, InvalidRequest):  # then the CA is asked once more
+        with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
             self.revoked.note(stored)
         self.progress.publish(stored.certificate.id, Step.REVOKED)
         return was_valid
@@ -103,10 +103,10 @@ async def _revoke_at(issuer: Issuer, stored: StoredCertificate, reason: int | No
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Revocations:
-    """The revocation of every version that is still valid, whoever issued it.
+    """Revokes all valid versions of a certificate, whichever CA issued them.
 
-    What a CA does not revoke is left to `unrevoked`. Versions are destroyed once that is settled for all of them: a
-    leader that dies before leaves them to the next one, and CAs accept a second revocation.
+    Failed revocations are queued in `unrevoked`. Versions are destroyed only once each is revoked or queued: a leader
+    that dies earlier leaves them to the next leader, and CAs accept a second revocation.
     """
 
     revoker: Revoker
@@ -114,34 +114,37 @@ class Revocations:
     unrevoked: Unrevoked
 
     async def run_once(self) -> Mapping[str, int]:
-        """Do what is left to do. Raises what Unrevoked.run_once raises."""
+        """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
         self.revoker.revoked.forget_expired()
         return await self.unrevoked.run_once()
 
     async def read(self, id: CertificateId) -> Sequence[ReadVersion]:
-        """Return all versions, newest first, and whatever else exists because of the record.
+        """Return all versions, newest first, followed by the record's other certificates that are still valid.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        copies = {one.facts.serial: one for one in await self.unrevoked.of(id)}
-        read = await self.versions.read(id)
-        beside = self.versions.beside(read[0], id) if read else ()
-        settled = {one.facts.version for one in read if one.facts.destroyed}
-        existing = {one.facts.serial: one for one in beside if one.facts.version not in settled} | copies
-        by_number = {one.facts.version: one for one in existing.values()}
-        versions = [_with_copy(one, by_number.get(one.facts.version)) for one in read]
-        there = {one.facts.serial for one in versions}
-        versions += [one for serial, one in existing.items() if serial not in there]
-        return [attrs.evolve(one, copied=one.facts.serial in copies) for one in versions]
+        copies = {copy.facts.serial: copy for copy in await self.unrevoked.of(id)}
+        stored_versions = await self.versions.read(id)
+        others = self.versions.beside(stored_versions[0], id) if stored_versions else ()
+        destroyed_numbers = {version.facts.version for version in stored_versions if version.facts.destroyed}
+        existing = {
+            other.facts.serial: other for other in others if other.facts.version not in destroyed_numbers
+        } | copies
+        by_number = {version.facts.version: version for version in existing.values()}
+        versions = [_with_copy(version, by_number.get(version.facts.version)) for version in stored_versions]
+        listed_serials = {version.facts.serial for version in versions}
+        versions += [version for serial, version in existing.items() if serial not in listed_serials]
+        return [attrs.evolve(version, copied=version.facts.serial in copies) for version in versions]
 
     async def find(self, serial: str, among: Iterable[CertificateId]) -> Sequence[ReadVersion]:
-        """As the leader, return what has a serial number: a version of these certificates, or copies of any.
+        """As the leader, find a serial number among the versions of these certificates, or else among all copies.
 
-        Two CAs may have given the same one. Raises StorageUnavailable, StorageDenied.
+        Two CAs may have assigned the same serial number. Raises StorageUnavailable, StorageDenied.
         """
         for id in among:
-            if found := [one for one in await self._read(id) if one.facts.serial == serial]:
-                return found[:1]
+            matches = [version for version in await self._read(id) if version.facts.serial == serial]
+            if matches:
+                return matches[:1]
         return await self.unrevoked.with_serial(serial)
 
     async def revoke_replaced(
@@ -153,37 +156,39 @@ class Revocations:
         spare_clients: bool = False,
         leaked: str = "",
     ) -> AbstractSet[str]:
-        """Revoke every certificate that is no longer served, or only those up to a version, and destroy its versions.
+        """Revoke and destroy all superseded versions of a certificate, or only those up to `max_version`.
 
-        With `spare_clients`, leave alone what ACME clients may still use, and return its serial numbers, but not the
-        `leaked` one: its key is known to others. Raises StorageUnavailable, NotLeader, NoQuorum.
+        With `spare_clients`, skip the certificates that ACME clients may still use, and return their serial numbers.
+        `leaked_serial` is never skipped, since its key is compromised. Raises StorageUnavailable, NotLeader, NoQuorum.
         """
         versions = await self._read(id)
-        served = versions[0].facts.serial if versions else ""
-        old = {one.facts.serial for one in versions if upto is None or one.facts.version <= upto} - {served}
-        spared = old & may_be_in_use(versions) - {leaked} if spare_clients else frozenset[str]()
-        ended = [one for one in versions if one.facts.serial in old - spared]
-        await self._revoke(id, ended, reason)
-        await self.versions.destroy(id, ended)
-        return spared
+        current_serial = versions[0].facts.serial if versions else ""
+        old_serials = {
+            version.facts.serial for version in versions if upto is None or version.facts.version <= upto
+        } - {current_serial}
+        skipped_serials = old_serials & may_be_in_use(versions) - {leaked} if spare_clients else frozenset[str]()
+        to_revoke = [version for version in versions if version.facts.serial in old_serials - skipped_serials]
+        await self._revoke(id, to_revoke, reason)
+        await self.versions.destroy(id, to_revoke)
+        return skipped_serials
 
     async def revoke_others(self, id: CertificateId, serials: AbstractSet[str], reason: int | None) -> bool:
-        """Revoke some certificates, unless one is the current one by now. Return whether any of them is gone.
+        """Revoke the given serial numbers, except the current certificate. Return True if any is no longer valid.
 
         Raises StorageUnavailable, NotLeader, NoQuorum.
         """
         versions = await self._read(id)
-        served = versions[0].facts.serial if versions else ""
-        named = [one for one in versions if one.facts.serial in serials - {served}]
-        await self._revoke(id, [one for one in named if not one.facts.unrevoked], reason)
-        await self.versions.destroy(id, named)
-        left = {one.facts.serial for one in await self._read(id) if one.facts.valid}
-        return not serials <= left
+        current_serial = versions[0].facts.serial if versions else ""
+        selected = [version for version in versions if version.facts.serial in serials - {current_serial}]
+        await self._revoke(id, [version for version in selected if not version.facts.unrevoked], reason)
+        await self.versions.destroy(id, selected)
+        still_valid = {version.facts.serial for version in await self._read(id) if version.facts.valid}
+        return not serials <= still_valid
 
     async def revoke_everything(self, id: CertificateId, reason: int | None) -> Sequence[ReadVersion]:
-        """Revoke a certificate with all its versions, and return them, to be destroyed.
+        """Revoke all versions of a certificate, and return them so that the caller can destroy them.
 
-        If the current version can't be revoked, this raises what Revoker.revoke raises, and does nothing else.
+        If the current version can't be revoked, this raises the error of Revoker.revoke and does nothing else.
         """
         versions = await self._read(id)
         if not versions:
@@ -198,32 +203,34 @@ class Revocations:
                 f"the storage record of certificate '{id.key}' {current.facts.error}. Restore the record from an "
                 "earlier version or a backup, then retry"
             )
-        await self._revoke(id, [one for one in others if one.facts.serial != current.facts.serial], reason)
+        await self._revoke(id, [version for version in others if version.facts.serial != current.facts.serial], reason)
         return versions
 
     async def hand_over(self, id: CertificateId, to: str, known: Collection[str]) -> None:
-        """Have another owner have what is needed to revoke a certificate's versions, and the old one not.
+        """Move the data needed to revoke a certificate's versions from the old owner to a new owner.
 
-        Their record has those whose serial numbers are `known`.
-        Raises InvalidRequest if somebody else keeps something in the secret, StorageUnavailable, StorageDenied.
+        The new owner's record already lists `serials_in_record`. Raises InvalidRequest if another program keeps data in
+        the secret, StorageUnavailable, StorageDenied.
         """
         versions = await self.read(id)
-        if any(one.foreign for one in versions):
+        if any(version.foreign for version in versions):
             raise InvalidRequest(
                 f"certificate '{id.key}' can't be transferred: its secret in Vault also contains fields written by "
                 "another program. Move those fields to another secret, then retry"
             )
-        for one in versions:
-            if one.stored is None or one.facts.unrevoked or not one.facts.valid:
+        for version in versions:
+            if version.stored is None or version.facts.unrevoked or not version.facts.valid:
                 continue
-            if one.facts.serial not in known:
-                theirs = replace(one.stored.certificate, owner=to)
-                await self.unrevoked.keep(attrs.evolve(one, stored=attrs.evolve(one.stored, certificate=theirs)))
-            if one.copied:
-                await self.unrevoked.forget(id, one.facts.serial)
+            if version.facts.serial not in known:
+                transferred = replace(version.stored.certificate, owner=to)
+                await self.unrevoked.keep(
+                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=transferred))
+                )
+            if version.copied:
+                await self.unrevoked.forget(id, version.facts.serial)
 
     async def keep_versions(self, id: CertificateId, *, newest: bool) -> None:
-        """Keep what is needed to revoke the versions of a certificate after they are gone, the `newest` one or not.
+        """Save copies of a certificate's valid versions, so that they can still be revoked after their removal.
 
         Raises StorageUnavailable, StorageDenied.
         """
@@ -235,29 +242,33 @@ class Revocations:
     async def with_others(
         self, following: StoredCertificate, newest: int, read: StoredCertificate | None = None
     ) -> StoredCertificate:
-        """Return what is about to be written after the `newest` version, with all others that exist.
+        """Return the record that is about to be written, with the list of all other certificates that are still valid.
 
-        `read` is that version, if it has been read. A record of an earlier release knows no others: then all its
-        versions are read, this once. Raises StorageUnavailable.
+        `newest_record` is the content of `newest_version`, if the caller has read it. A record of an earlier release
+        has no such list: then all its versions are read, once. Raises StorageUnavailable.
         """
         if self.revoker.base.ring.format() < formats.OTHERS:  # as leaders, older nodes would drop them
             return following
         id = following.certificate.id
         try:
             current = self.versions.judge(newest, read) if read else await self.versions.read_one(id, newest)
-            known = [*self.versions.beside(current, id)]
-            if known:  # mostly, the last one has expired by now
-                settled = await self.versions.destroyed(id)
-                known = [one for one in known if one.facts.version not in settled]
+            earlier = [*self.versions.beside(current, id)]
+            if earlier:  # usually they have all expired by now
+                destroyed_numbers = await self.versions.destroyed(id)
+                earlier = [version for version in earlier if version.facts.version not in destroyed_numbers]
             if current.stored is not None and not current.stored.issued and newest > 1:
-                known = [one for one in await self._read(id) if not one.copied]
-            found = {one.facts.serial: one for one in (*known, current) if one.facts.valid}
-            found.pop(plain_serial(following.certificate.serial), None)
-            beside = {IssuedCertificate.of(one.stored, one.facts.version): one for one in found.values() if one.stored}
-            written, left = with_others(following, beside)
-            for one in left:
-                await self._keep(beside[one])
-        except StorageDenied as error:  # what is to be written matters more
+                earlier = [version for version in await self._read(id) if not version.copied]
+            valid_by_serial = {version.facts.serial: version for version in (*earlier, current) if version.facts.valid}
+            valid_by_serial.pop(plain_serial(following.certificate.serial), None)
+            version_by_issued = {
+                IssuedCertificate.of(version.stored, version.facts.version): version
+                for version in valid_by_serial.values()
+                if version.stored
+            }
+            written, overflow = with_others(following, version_by_issued)
+            for issued in overflow:
+                await self._keep(version_by_issued[issued])
+        except StorageDenied as error:  # storing the new record matters more
             _log.error(
                 "storage denied access to the certificate's earlier versions (from before its renewals), so the "
                 "server may be unable to revoke them later; correct the Vault policy",
@@ -284,20 +295,21 @@ class Revocations:
             return await self.versions.read_newest(id)
 
     async def _revoke(self, id: CertificateId, versions: Sequence[ReadVersion], reason: int | None) -> None:
-        silent: dict[str, IssuerUnavailable] = {}  # issuers that did not answer, and are not asked again
-        # New labels make another version of the same certificate.
-        for version in {one.facts.serial: one for one in versions if one.facts.valid}.values():
+        unavailable_issuers: dict[str, IssuerUnavailable] = {}  # not contacted again
+        # Changing labels adds a version with the same serial number.
+        for version in {candidate.facts.serial: candidate for candidate in versions if candidate.facts.valid}.values():
             assert version.stored is not None, "it has facts"
             issuer = version.facts.issuer
-            error = silent.get(issuer) or await self._error_of(version.stored, reason)
+            error = unavailable_issuers.get(issuer) or await self._error_of(version.stored, reason)
             if isinstance(error, IssuerUnavailable):
-                silent[issuer] = error
+                unavailable_issuers[issuer] = error
             if error is not None:
                 await self.unrevoked.add(version, reason, error)
             elif version.copied:
                 await self.unrevoked.forget(id, version.facts.serial)
 
     async def _error_of(self, stored: StoredCertificate, reason: int | None) -> AcmeManagerError | None:
+        """Revoke a certificate. Return the error if the CA did not revoke it, otherwise None."""
         try:
             await self.revoker.revoke(stored, reason)
         except NOT_REVOKED as error:
@@ -306,23 +318,22 @@ class Revocations:
 
 
 def _with_copy(version: ReadVersion, copy: ReadVersion | None) -> ReadVersion:
-    """Return a version that can't be read with what its copy says."""
-    facts = version.facts
-    if copy is None or facts.serial:
+    """Return the version; if it is unreadable, with the content of its copy."""
+    info = version.facts
+    if copy is None or info.serial:
         return version
-    known = replace(copy.facts, created=facts.created, deleted=facts.deleted, destroyed=facts.destroyed)
-    return attrs.evolve(copy, facts=known)
+    merged_info = replace(copy.facts, created=info.created, deleted=info.deleted, destroyed=info.destroyed)
+    return attrs.evolve(copy, facts=merged_info)
 
 
-# seconds
 _AGAIN = 600.0
 _AGAIN_IF_REFUSED = 3600.0
 NOT_REVOKED = (IssuanceFailed, IssuerUnavailable, Rejected)
-"""What is raised if a CA does not revoke; Rejected, if it is no longer configured."""
+"""The errors raised if a CA does not revoke. Rejected means that the issuer is no longer configured."""
 
 
 class _State(enum.Enum):
-    """Why there is a copy. Only a person can help after a refusal."""
+    """Why a copy is kept. After a refusal, only a person can help."""
 
     UNANSWERED = enum.auto()
     REFUSED = enum.auto()
@@ -330,7 +341,7 @@ class _State(enum.Enum):
 
 
 class _Next(msgspec.Struct, frozen=True):
-    """When to look at a copy again."""
+    """When to check a copy again, on Trio's clock."""
 
     at: float
     state: _State = _State.UNANSWERED  # or not known yet
@@ -338,11 +349,11 @@ class _Next(msgspec.Struct, frozen=True):
 
 @attrs.define(kw_only=True, eq=False)
 class Unrevoked:
-    """Copies of certificates that are still valid at their CA, although storage can't show their version any more.
+    """Copies of certificates that are still valid at their CA, although their version in storage is unreadable.
 
-    Either a CA has not revoked them when it was asked to: then the leader keeps trying until they expire. Or they were
-    deleted without revocation, or storage has kept too many later versions, and somebody may still want them revoked.
-    `of` works on every node. Everything raises StorageUnavailable and StorageDenied.
+    Either a revocation failed, and the leader retries it until the certificate expires. Or the version was deleted
+    without revocation, or pushed out of the history by later versions, and a user may still want to revoke it.
+    `list_valid_copies` works on every node. All methods raise StorageUnavailable and StorageDenied.
     """
 
     base: Base
@@ -370,25 +381,25 @@ class Unrevoked:
 
     @property
     def unanswered(self) -> int:
-        """The number of those that should have been revoked, and whose CA has not answered yet."""
+        """The number of pending revocations to which the CA has not responded yet."""
         return self._count(_State.UNANSWERED)
 
     def _count(self, state: _State) -> int:
-        return sum(one.state is state for one in self._next.values())
+        return sum(check.state is state for check in self._next.values())
 
     async def load(self) -> None:
-        """Find what an earlier leader has left."""
+        """Load the copies that an earlier leader left, and schedule each for an immediate check."""
         paths = await self.base.storage.list(keys.UNREVOKED.at(self.base.prefix))
         self._next = {path: _Next(trio.current_time()) for path in paths}
 
     async def add(self, version: ReadVersion, reason: int | None, error: AcmeManagerError) -> None:
-        """Keep a certificate that was not revoked because of an error, to try again.
+        """Save a certificate whose revocation failed, and schedule a retry.
 
-        Its private key is kept only if the CA has not answered: otherwise that did not help either.
+        Its private key is saved only if the CA did not respond: after a refusal, the key has already failed to help.
         """
         refused = has_refused(error)
-        facts = replace(version.facts, unrevoked=str(error))
-        path = await self._keep(attrs.evolve(version, facts=facts, reason=reason), with_key=not refused)
+        info = replace(version.facts, unrevoked=str(error))
+        path = await self._keep(attrs.evolve(version, facts=info, reason=reason), with_key=not refused)
         self._put_off(path, refused=refused)
         _log.warning(
             "certificate not revoked yet and still valid; the revocation will be retried until it expires. If this "
@@ -399,7 +410,7 @@ class Unrevoked:
         )
 
     async def keep(self, version: ReadVersion) -> None:
-        """As the leader, keep a certificate whose version is about to get lost without revocation."""
+        """As the leader, save a copy of a certificate whose version is about to be removed without revocation."""
         if self._path(version) not in self._next:
             path = await self._keep(version)
             self._next[path] = self._at_expiry(version.facts)
@@ -408,13 +419,13 @@ class Unrevoked:
         path = self._path(version)
         stored = version.stored
         assert stored is not None, "it has a path"
-        kept = attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else "")
-        earlier = await self._records.put(
-            attrs.evolve(version, stored=kept), stored.certificate.id, version.facts.serial
+        copy = attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else "")
+        previous_version = await self._records.put(
+            attrs.evolve(version, stored=copy), stored.certificate.id, version.facts.serial
         )
-        if earlier and not with_key:
+        if previous_version and not with_key:
             try:
-                await self.base.storage.destroy(path, [earlier])  # it may have the key
+                await self.base.storage.destroy(path, [previous_version])  # it may have the key
             except StorageDenied as denied:
                 _log.error(
                     "storage denied destroying an old version of the Vault secret of a certificate that awaits "
@@ -430,15 +441,15 @@ class Unrevoked:
         return keys.UNREVOKED.at(self.base.prefix, version.stored.certificate.id, version.facts.serial)
 
     async def with_serial(self, serial: str) -> Sequence[ReadVersion]:
-        """As the leader, return the copies with a serial number, which two CAs may have given, if they are valid."""
+        """As the leader, return the valid copies with a serial number, which two CAs may have assigned."""
         paths = [path for path in self._next if path.rpartition("/")[2] == serial]
-        found = [(await self._records.at(path))[0] for path in paths]
-        return [attrs.evolve(one, copied=True) for one in found if one is not None and one.facts.valid]
+        copies = [(await self._records.at(path))[0] for path in paths]
+        return [attrs.evolve(copy, copied=True) for copy in copies if copy is not None and copy.facts.valid]
 
     async def of(self, id: CertificateId) -> Sequence[ReadVersion]:
         """Return the copies of one certificate's versions that are still valid."""
-        found = [(one, one.stored) for one in (await self._records.all(id)).values() if one.facts.valid]
-        return [one for one, stored in found if stored is not None and stored.certificate.id.key == id.key]
+        copies = [(copy, copy.stored) for copy in (await self._records.all(id)).values() if copy.facts.valid]
+        return [copy for copy, stored in copies if stored is not None and stored.certificate.id.key == id.key]
 
     async def forget(self, id: CertificateId, serial: str) -> None:
         """Remove the copy of a certificate that has been revoked."""
@@ -446,42 +457,44 @@ class Unrevoked:
         self._next.pop(keys.UNREVOKED.at(self.base.prefix, id, serial), None)
 
     async def run_once(self) -> Mapping[str, int]:
-        """Try again with those whose turn it is, and remove what has expired. Raises NotLeader, NoQuorum, too."""
+        """Retry the revocations that are due, and remove expired copies. Also raises NotLeader, NoQuorum."""
         revoked = 0
-        silent = set[str]()
-        for path in [path for path, one in self._next.items() if one.at <= trio.current_time()]:
-            revoked += await self._try(path, silent)
+        unavailable_issuers = set[str]()
+        due_paths = [path for path, check in self._next.items() if check.at <= trio.current_time()]
+        for path in due_paths:
+            if await self._try(path, unavailable_issuers):
+                revoked += 1
         return {"revoked": revoked, "left": self._count(_State.UNANSWERED) + self._count(_State.REFUSED)}
 
     async def _try(self, path: str, silent: set[str]) -> bool:
-        """Try to revoke one, and return whether its CA has. `silent` are the issuers that do not answer."""
+        """Retry, reschedule or remove one copy. Return True if its CA revoked the certificate."""
         version, _ = await self._records.at(path)
-        if version is None:  # somebody else has settled it
+        if version is None:  # already removed elsewhere
             self._next.pop(path, None)
             return False
-        facts = version.facts
-        if facts.valid and not facts.unrevoked:
-            self._next[path] = self._at_expiry(facts)
+        info = version.facts
+        if info.valid and not info.unrevoked:
+            self._next[path] = self._at_expiry(info)
             return False
-        if not facts.valid and facts.not_after is not None and facts.not_after > self.base.clock.passed():
-            # If the clock is right, no CA revokes it any more, so nobody has to wait for that.
+        if not info.valid and info.not_after is not None and info.not_after > self.base.clock.passed():
+            # If the clock is right, no CA revokes it any more, so it does not count as pending.
             self._next[path] = _Next(trio.current_time() + _AGAIN_IF_REFUSED, _State.UNASKED)
             return False
-        if facts.valid and not await self._ask(path, version, silent):
+        if info.valid and not await self._ask(path, version, silent):
             return False
         await self.base.storage.purge(path)
         self._next.pop(path, None)
-        if facts.unrevoked:
+        if info.unrevoked:
             _log.info(
                 "certificate revoked on retry"
-                if facts.valid
+                if info.valid
                 else "certificate expired before its revocation succeeded; retries have stopped. No action is needed",
                 path=path,
             )
-        return facts.valid
+        return info.valid
 
     async def _ask(self, path: str, version: ReadVersion, silent: set[str]) -> bool:
-        """Ask the CA again to revoke one, and return whether it has."""
+        """Ask the CA again to revoke a certificate, and return True if it did."""
         assert version.stored is not None, "a copy always has its certificate"
         if version.facts.issuer in silent:
             return False
@@ -504,24 +517,30 @@ class Unrevoked:
         return True
 
     def _at_expiry(self, facts: CertificateVersion) -> _Next:
-        left = (facts.not_after - self.base.clock.now()).total_seconds() if facts.not_after else 0.0
-        return _Next(trio.current_time() + left, _State.UNASKED)
+        remaining_seconds = (facts.not_after - self.base.clock.now()).total_seconds() if facts.not_after else 0.0
+        return _Next(trio.current_time() + remaining_seconds, _State.UNASKED)
 
     def _put_off(self, path: str, *, refused: bool) -> None:
-        pause, state = (_AGAIN_IF_REFUSED, _State.REFUSED) if refused else (_AGAIN, _State.UNANSWERED)
-        self._next[path] = _Next(trio.current_time() + pause, state)
+        if refused:
+            delay = _AGAIN_IF_REFUSED
+            state = _State.REFUSED
+        else:
+            delay = _AGAIN
+            state = _State.UNANSWERED
+        self._next[path] = _Next(trio.current_time() + delay, state)
 
     def _read(self, value: Mapping[str, Any]) -> ReadVersion:
-        """Return the version that was kept. Raises ValueError."""
+        """Decode a stored copy. Raises ValueError."""
         try:
-            number, created = int(value["unrevoked_version"]), datetime.fromisoformat(value["unrevoked_created"])
+            number = int(value["unrevoked_version"])
+            created = datetime.fromisoformat(value["unrevoked_created"])
         except (KeyError, TypeError) as error:
             raise ValueError(f"its version is missing: {error!r}") from error
         stored = stored_from_json(value)
-        bare = CertificateVersion(version=number, created=created, deleted=False, destroyed=True)
-        found = facts_of(bare, stored, self.base.clock.now())
-        facts = replace(found, unrevoked=str(value.get("unrevoked_error") or ""))
-        return ReadVersion(facts=facts, stored=stored, reason=value.get("unrevoked_reason"))
+        version = CertificateVersion(version=number, created=created, deleted=False, destroyed=True)
+        detailed = facts_of(version, stored, self.base.clock.now())
+        info = replace(detailed, unrevoked=str(value.get("unrevoked_error") or ""))
+        return ReadVersion(facts=info, stored=stored, reason=value.get("unrevoked_reason"))
 
 
 def _to_json(version: ReadVersion) -> Mapping[str, Any]:
@@ -535,5 +554,5 @@ def _to_json(version: ReadVersion) -> Mapping[str, Any]:
 
 
 def has_refused(error: AcmeManagerError) -> bool:
-    """Return whether a CA has said that it does not revoke a certificate."""
+    """Return True if the error is a refusal to revoke, rather than an outage or a rate limit."""
     return not isinstance(error, IssuerUnavailable | IssuerRateLimited)

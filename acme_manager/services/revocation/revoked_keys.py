@@ -1,4 +1,4 @@
-"""What a revocation means for the certificate's key: the agent that generated the key has to generate a new one."""
+"""Prevents the reuse of a revoked certificate's key: the agent that generated the key has to generate a new one."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ _ADVICE = "An agent generates a new key at its next run. Without an agent, edit 
 
 
 def prevent_key_reuse(base: Base, revoked: RevokedSerials, stored: StoredCertificate, *, leaked: bool) -> None:
-    """Note that the key of a certificate that is being revoked needs to be replaced.
+    """Record that the key of a certificate that is being revoked needs to be replaced.
 
-    A `leaked` key is refused for everybody. Any other key is refused only for callers that ask for that, as agents do,
-    and only if the revoked certificate is the current one: revoking a superseded version says nothing about the key.
+    A `leaked` key is refused for all callers. Any other key is refused only for callers that ask for that, as agents
+    do, and only if the revoked certificate is the current one: revoking a superseded version says nothing about the
+    key.
 
     Raises NotLeader, NoQuorum, OutcomeUnknown, and InvalidRequest if a stored CSR can't be read.
     """

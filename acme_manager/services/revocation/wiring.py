@@ -7,11 +7,11 @@ from acme_manager.services.certificate_store.versions import RevokedSerials, Ver
 from acme_manager.services.revocation.revocation import Revocations, Revoker, Unrevoked
 from acme_manager.services.runtime.dependencies import Base
 
-_INTERVAL = 60.0  # seconds; a run with nothing to do reads one record or folder
+_INTERVAL = 60.0  # a run with nothing to do reads one record or folder
 
 
 def make_revocations(base: Base, progress: IssuanceProgress) -> Revocations:
-    """Make what revokes, and goes on with what a CA has not revoked yet."""
+    """Create the revocation service, and schedule the retries of failed revocations."""
     revoked = RevokedSerials(base.ring, base.clock)
     revoker = Revoker(base=base, progress=progress, revoked=revoked)
     unrevoked = Unrevoked(base=base, revoke=revoker.revoke)
