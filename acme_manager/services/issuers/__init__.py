@@ -1,1 +1,1 @@
-"""The configured CAs, their health, and who answers their challenges."""
+"""The configured CAs, their health, and the solvers for their challenges."""

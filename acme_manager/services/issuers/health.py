@@ -18,17 +18,17 @@ from acme_manager.ports.clock import Clock
 class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the last check of one CA. Times are in UTC."""
 
-    error: str = ""  # what is wrong, in a sentence; empty if nothing is
-    cause: str = "ca_unavailable"  # the row of the runbook that fits the error
+    error: str = ""  # the problem, as a sentence; empty if the CA is healthy
+    cause: str = "ca_unavailable"  # the key of the runbook entry for the error
     directory: bool  # whether the CA's directory could be read
     since: datetime  # when it became healthy or unavailable
     checked_at: datetime
     last_success: datetime | None  # None: never since this process started, or the issuer's configuration changed
     withdrawn: Mapping[str, int] = {}
     """Profiles that the CA no longer offers, with the number of certificates that have them."""
-    from_before: int = 0  # certificates from the CA that the issuer used before
-    new_ca_since: datetime | None = None  # when it began to use this one
-    own_end: datetime | None = None  # when the CA's own certificate expires, if nothing lasts longer any more
+    from_before: int = 0  # number of certificates from the CA that the issuer used before
+    new_ca_since: datetime | None = None  # when the issuer began to use the current CA
+    own_end: datetime | None = None  # expiry of the CA's own certificate, once that limits new certificates
 
     @property
     def ok(self) -> bool:
@@ -37,7 +37,7 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def warning(self) -> str:
-        """What will go wrong with the next renewals, although the CA is healthy; empty if nothing is known to."""
+        """The problems expected at the next renewals although the CA is healthy; empty if none is known."""
         return "; ".join(self._warnings())
 
     @property
@@ -53,9 +53,9 @@ class IssuerFinding(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.withdrawn:
             names = ", ".join(f"'{name}'" for name in sorted(self.withdrawn))
-            number = sum(self.withdrawn.values())
-            whose = "1 certificate can't be" if number == 1 else f"{number} certificates can't be"
-            yield f"the CA no longer offers the profile {names}: {whose} renewed until you choose another profile"
+            count = sum(self.withdrawn.values())
+            subject = "1 certificate can't be" if count == 1 else f"{count} certificates can't be"
+            yield f"the CA no longer offers the profile {names}: {subject} renewed until you choose another profile"
 
 
 def _runbook_key(error: AcmeManagerError | None) -> str:
@@ -68,47 +68,48 @@ def _runbook_key(error: AcmeManagerError | None) -> str:
 
 
 class IssuerFindings:
-    """One finding per configured issuer that has been checked."""
+    """The latest health check result of each configured issuer that has been checked."""
 
     def __init__(self, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
         self._findings: dict[str, IssuerFinding] = {}
         gauge = partial(Gauge, registry=registry)
-        told = "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used"
-        self._gauge = gauge("acme_manager_issuer_config_error", told, ["issuer"])
-        told = "Certificates with a profile that the CA no longer offers, so that they can't be renewed"
-        self._withdrawn = gauge("acme_manager_issuer_withdrawn_profile_certificates", told, ["issuer"])
+        help_text = "1 while the issuer's CA is unavailable, or this server's account at the CA can't be used"
+        self._gauge = gauge("acme_manager_issuer_config_error", help_text, ["issuer"])
+        help_text = "Certificates with a profile that the CA no longer offers, so that they can't be renewed"
+        self._withdrawn = gauge("acme_manager_issuer_withdrawn_profile_certificates", help_text, ["issuer"])
 
     def get(self, issuer: str) -> IssuerFinding | None:
-        """Return an issuer's finding; None if it has not been checked yet."""
+        """Return an issuer's health; None if it has not been checked yet."""
         return self._findings.get(issuer)
 
     def all(self) -> Mapping[str, IssuerFinding]:
-        """Return all findings, by issuer name."""
+        """Return the health of all checked issuers, by name."""
         return dict(sorted(self._findings.items()))
 
     def note(self, issuer: str, error: AcmeManagerError | None, **needs: Any) -> IssuerFinding:
-        """Record the result of a check: the error, or None, and what certificates need although the CA is healthy.
+        """Record the result of a health check: its error, or None.
 
-        `needs` are fields of IssuerFinding.
+        `extra_fields` are fields of IssuerHealth with warnings that apply although the CA is healthy.
         """
-        at = self._clock.now()
-        before = self._findings.get(issuer)
+        now = self._clock.now()
+        previous = self._findings.get(issuer)
         ok = error is None
-        finding = IssuerFinding(
+        previous_success = previous.last_success if previous else None
+        health = IssuerFinding(
             error="" if error is None else str(error),
             cause=_runbook_key(error),
             directory=not isinstance(error, DirectoryUnavailable),
-            since=before.since if before and before.ok is ok else at,
-            checked_at=at,
-            last_success=at if ok else before.last_success if before else None,
+            since=previous.since if previous and previous.ok is ok else now,
+            checked_at=now,
+            last_success=now if ok else previous_success,
             **needs,
         )
-        self.put(issuer, finding)
-        return finding
+        self.put(issuer, health)
+        return health
 
     def put(self, issuer: str, finding: IssuerFinding) -> None:
-        """Replace a finding."""
+        """Replace an issuer's health, and update its metrics."""
         self._findings[issuer] = finding
         self._gauge.labels(issuer).set(0 if finding.ok else 1)
         self._withdrawn.labels(issuer).set(sum(finding.withdrawn.values()))

@@ -1,4 +1,4 @@
-"""The CAs in the configuration: by name, who answers their challenges, and how they are opened and closed."""
+"""The configured CAs: lookup by name, the choice of challenge solvers, and opening and closing on reloads."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Issuers:
         self._issuers = issuers
 
     def has(self, name: str, issuer: Issuer) -> bool:
-        """Return whether the name currently stands for this issuer."""
+        """Return True if the name currently refers to this issuer object."""
         return name in self._issuers and self._issuers[name].issuer is issuer
 
     def get(self, name: str) -> Issuer:
@@ -69,19 +69,19 @@ class Issuers:
         return self._find(name).issuer
 
     def is_private_ca(self, name: str) -> bool:
-        """Return whether a name stands for a CA that signs without validating names."""
+        """Return True if the issuer is a private CA, which signs without validating names."""
         return name in self._issuers and self._issuers[name].config.type == VAULT_PKI
 
     async def facts_of(self, name: str, within: float) -> IssuerFacts | None:
-        """Return what a CA says about itself; None if it does not in so many seconds: its health check says why."""
+        """Return a CA's metadata; None on an error or after `timeout` seconds. Its health check reports the reason."""
         with trio.move_on_after(within) as scope, suppress(AcmeManagerError):
             return await self.get(name).facts(scope.deadline)
         return None
 
     async def is_silent(self, name: str) -> bool:
-        """Return whether a CA has no renewal information: it does not say what it is about to revoke."""
-        facts = await self.facts_of(name, _SHORT_WORK)
-        return facts is not None and not facts.renewal_info
+        """Return True if a CA is known to have no renewal information, so that it does not announce revocations."""
+        issuer_info = await self.facts_of(name, _SHORT_WORK)
+        return issuer_info is not None and not issuer_info.renewal_info
 
     def solver_for(self, certificate: Certificate) -> Solver:
         """Return the solver for a certificate: its own choice, else the issuer's. Raises InvalidRequest."""
@@ -107,9 +107,9 @@ class Issuers:
         return solver
 
     def choice(self, certificate: Certificate) -> tuple[str, str]:
-        """Return a certificate's `dns_challenge` and `http_challenge`, one of which is empty. Raises InvalidRequest.
+        """Return the effective `dns_challenge` and `http_challenge`, one of which is empty. Raises InvalidRequest.
 
-        Both are for an issuer that asks for no proof.
+        Both are empty for a private CA, which needs no challenge.
         """
         if self.is_private_ca(certificate.issuer):
             return "", ""
@@ -127,15 +127,17 @@ class Issuers:
         try:
             return self._issuers[name]
         except KeyError:
-            known = " ".join(self.names())
-            near = did_you_mean(name, self.names())
-            raise InvalidRequest(f"invalid issuer '{name}' must be one of [{known}]{near}", "issuer") from None
+            configured_names = " ".join(self.names())
+            suggestion = did_you_mean(name, self.names())
+            raise InvalidRequest(
+                f"invalid issuer '{name}' must be one of [{configured_names}]{suggestion}", "issuer"
+            ) from None
 
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 5.0  # seconds for storage while a configuration waits to be applied
-_SHORT_WORK = 60.0  # seconds for everything that is not an order, such as a health check
+_PATIENCE = 5.0  # a new configuration waits this long for storage
+_SHORT_WORK = 60.0  # for everything that is not an order, such as a health check
 
 Open = Callable[[IssuerConfig, Config], AbstractAsyncContextManager[Issuer]]
 """Opens a CA for the duration of a block. Raises ConfigInvalid."""
@@ -146,9 +148,9 @@ class _Held:
     """An open issuer."""
 
     configured: ConfiguredIssuer
-    ingredients: object  # as long as these are the same, it need not be reopened
+    ingredients: object  # the issuer is reopened only if this changes
     over: trio.Event = attrs.field(factory=trio.Event)
-    grace: float = 0.0  # seconds that it stays open once `over` is set
+    grace: float = 0.0  # how long it stays open after `close_requested` is set
 
     def end(self, grace: float = 0.0) -> None:
         self.grace = grace
@@ -156,12 +158,12 @@ class _Held:
 
 
 class IssuerKeeper:
-    """Opens and closes CAs as the configuration changes; those that are removed finish their orders first.
+    """Opens and closes CAs as the configuration changes. Removed issuers finish their orders first.
 
-    It owns the open issuers, each in its own task in `nursery`; `issuers` are those in use.
+    The pool owns the open issuers, each in its own task in `nursery`; `issuers` has the issuers in use.
 
-    `replaced` is called with each name that now stands for another issuer, or none; `closed` with each name that is no
-    longer configured, once its last issuer has been closed.
+    `on_replaced` is called with each name that now refers to another issuer, or to none. `on_closed` is called with
+    each name that is no longer configured, once its last issuer has been closed.
     """
 
     def __init__(
@@ -186,46 +188,50 @@ class IssuerKeeper:
 
     @asynccontextmanager
     async def prepared(self, old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
-        """Open new and changed issuers, and give the block a function that puts them into use.
+        """Open new and changed issuers, and yield a function that puts them into use.
 
-        The issuers they replace stay open for as long as an order may take. Raises ConfigInvalid, also if an account
-        can't be read, unless that is due to storage.
+        The replaced issuers stay open for as long as an order may take. Raises ConfigInvalid, also if an account can't
+        be read, unless that is due to storage.
         """
-        kept = {name: held for name, held in self._held.items() if held.ingredients == ingredients(name, new)}
+        unchanged = {
+            name: open_issuer
+            for name, open_issuer in self._held.items()
+            if open_issuer.ingredients == ingredients(name, new)
+        }
         opened: dict[str, _Held] = {}
         unused = opened
-        until = trio.current_time() + _PATIENCE
+        deadline = trio.current_time() + _PATIENCE
 
-        def step() -> None:
+        def commit() -> None:
             nonlocal unused
             unused = {}
-            before = self._held
-            self._use({**kept, **opened})
-            for name in (before.keys() | opened.keys()) - kept.keys():
+            previous = self._held
+            self._use({**unchanged, **opened})
+            for name in (previous.keys() | opened.keys()) - unchanged.keys():
                 self._replaced(name)
-            for name in before.keys() - kept.keys():
-                before[name].end(max(old.common.cert_timeout, _SHORT_WORK) + 1)
+            for name in previous.keys() - unchanged.keys():
+                previous[name].end(max(old.common.cert_timeout, _SHORT_WORK) + 1)
 
         try:
-            for name in new.issuers.keys() - kept.keys():
+            for name in new.issuers.keys() - unchanged.keys():
                 opened[name] = await self._nursery.start(self._hold, name, new)
-                await _read_account(name, opened[name].configured.issuer, until)
-            yield step
+                await _read_account(name, opened[name].configured.issuer, deadline)
+            yield commit
         finally:
-            for held in unused.values():
-                held.end()
+            for open_issuer in unused.values():
+                open_issuer.end()
 
     def _use(self, held: dict[str, _Held]) -> None:
         self._held = held
-        self.issuers.replace({name: one.configured for name, one in held.items()})
+        self.issuers.replace({name: open_issuer.configured for name, open_issuer in held.items()})
 
     async def _hold(self, name: str, whole: Config, *, task_status: trio.TaskStatus[_Held]) -> None:
         config = whole.issuers[name]
         async with self._open(config, whole) as issuer:
-            held = _Held(ConfiguredIssuer(config, issuer), ingredients(name, whole))
-            task_status.started(held)
-            await held.over.wait()
-            await trio.sleep(held.grace)
+            open_issuer = _Held(ConfiguredIssuer(config, issuer), ingredients(name, whole))
+            task_status.started(open_issuer)
+            await open_issuer.over.wait()
+            await trio.sleep(open_issuer.grace)
         if name not in self._held:
             _log.info("issuer closed: this node no longer uses it. No action is needed", issuer=name)
             self._closed(name)

@@ -1,4 +1,4 @@
-"""What the private CA puts into certificates: the roles of its PKI engine, and the CRL distribution point."""
+"""Configures the content of the private CA's certificates: the PKI engine's roles, and the CRL distribution point."""
 
 from __future__ import annotations
 

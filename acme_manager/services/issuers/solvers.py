@@ -1,4 +1,4 @@
-"""Who answers the challenges of CAs: each of our nodes, a server that others run, or DNS."""
+"""Solvers for ACME challenges: served by the cluster's own nodes, by an external HTTP store, or through DNS."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ from acme_manager.util.concurrency import KeyedLocks, arrives
 
 
 class Responders(msgspec.Struct, frozen=True, kw_only=True):
-    """The source of the solver for each order."""
+    """Provides the solver for an order's `http_challenge`."""
 
-    own: Mapping[str, Solver]  # those that answer on each of our nodes
+    own: Mapping[str, Solver]  # these respond on every node of the cluster
     settings: Settings
     clock: Clock
 
@@ -50,9 +50,9 @@ class Responders(msgspec.Struct, frozen=True, kw_only=True):
         if name in self.own:
             return self.own[name]
         if name not in STORES:
-            known = [*map(display_name, self.own), *STORES]
-            told = f"unknown http_challenge '{name}'; this server supports: {', '.join(known)}"
-            raise InvalidRequest(told + did_you_mean(name, known), "http_challenge")
+            supported = [*map(display_name, self.own), *STORES]
+            message = f"unknown http_challenge '{name}'; this server supports: {', '.join(supported)}"
+            raise InvalidRequest(message + did_you_mean(name, supported), "http_challenge")
         if not isinstance(config, STORES[name]):
             raise InvalidRequest(
                 f"http_challenge '{name}' is not configured for this issuer: an administrator must set '{NEEDED[name]}'"
@@ -67,7 +67,7 @@ def store_solver(name: str, config: HttpStoreConfig, environ: Mapping[str, str],
     openers: dict[str, Opener] = {
         "webroot": Webroot.at,
         "memcached": Memcached.at,
-        "s3": lambda place: S3.at(place, environ, clock),
+        "s3": lambda location: S3.at(location, environ, clock),
     }
     return StoreSolver(name, _store(config, environ, clock), openers)
 
@@ -85,7 +85,7 @@ def _store(config: HttpStoreConfig, environ: Mapping[str, str], clock: Clock) ->
 
 
 class DnsMethods(msgspec.Struct, frozen=True):
-    """Creates a solver for each order."""
+    """Creates the solver for an order's `dns_challenge`."""
 
     dns: DnsSolvers
     settings: Settings
@@ -107,11 +107,11 @@ class DnsMethods(msgspec.Struct, frozen=True):
         return solver
 
 
-NO_PROOF = "none"  # in the place of a challenge's type
+NO_PROOF = "none"  # used in place of a challenge type
 
 
 class NoProof(Solver):
-    """For a CA that asks for no proof: it signs whatever we may ask it for."""
+    """The solver for a CA that needs no challenges, because it signs every authorized request."""
 
     type = NO_PROOF
 
@@ -132,14 +132,14 @@ class NoProof(Solver):
 _PREFIX = "tls-alpn/"
 _ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 _OCTET_STRING = bytes([4, 32])  # DER: the type, and the length of a SHA-256
-_ALWAYS = datetime(2000, 1, 1, tzinfo=UTC), datetime(2099, 1, 1, tzinfo=UTC)  # CAs don't check it, and clocks differ
+_ALWAYS = datetime(2000, 1, 1, tzinfo=UTC), datetime(2099, 1, 1, tzinfo=UTC)  # CAs don't check it; clocks differ
 _HTTP_PREFIX = "challenge/"
-_ARRIVAL = 2.0  # seconds that a response may take to arrive from the leader
-_MOST_WAITING = 64  # requests that wait for a response; if there are more, somebody is just guessing
+_ARRIVAL = 2.0  # for a response to arrive from the leader
+_MOST_WAITING = 64  # more than this means that a client is guessing tokens
 
 
 class _SharedChallenges:
-    """Serves responses from the shared map, so that a CA may ask any node: also while they are on their way there."""
+    """Serves challenge responses from the shared map, so that a CA may ask any node, even during replication."""
 
     type = ""
     name = ""  # in the configuration
@@ -164,20 +164,20 @@ class _SharedChallenges:
         return self._shared.get(key)
 
     def _turn(self, _key: str) -> AbstractAsyncContextManager[None]:
-        """Return the block in which an order may use an entry."""
+        """Return a context manager that gives an order exclusive use of an entry, if that is needed."""
         return nullcontext()
 
     def _entry(self, trace: Trace) -> tuple[str, bytes]:
-        """Return what the shared map has while a response is served."""
+        """Return the key and value that the shared map holds while a response is served."""
         raise NotImplementedError
 
     def _is_own(self, trace: Trace) -> bool:
-        """Return whether a solver of this kind has made a trace."""
+        """Return True if a solver of this kind created the trace."""
         raise NotImplementedError
 
     @asynccontextmanager
     async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
-        """Respond while the block runs."""
+        """Serve the responses while the block runs."""
         entries = dict(map(self._entry, traces))
         async with AsyncExitStack() as stack:
             for key in sorted(entries):  # always in the same order, to prevent deadlocks
@@ -190,10 +190,10 @@ class _SharedChallenges:
                 self._stop(entries)
 
     async def remove(self, traces: Sequence[Trace]) -> None:
-        """Stop responding. Raises ChallengeFailed for what another kind of solver has left."""
-        own = list(filter(self._is_own, traces))
-        self._stop(dict(map(self._entry, own)))
-        if len(own) < len(traces):
+        """Stop serving the responses. Raises ChallengeFailed for traces of another kind of solver."""
+        own_traces = list(filter(self._is_own, traces))
+        self._stop(dict(map(self._entry, own_traces)))
+        if len(own_traces) < len(traces):
             raise ChallengeFailed(
                 "the challenge response can't be removed: it was published with another method, before the "
                 f"challenge setting was changed to {self.name}. Delete the leftover TXT record or HTTP-01 challenge "
@@ -216,14 +216,14 @@ class HttpChallenges(_SharedChallenges):
 
     async def answer(self, token: str) -> str:
         """Return the key authorization for a token. Raises ChallengeNotFound."""
-        found = await self._find(_HTTP_PREFIX + token)
-        if found is None:
+        response = await self._find(_HTTP_PREFIX + token)
+        if response is None:
             raise ChallengeNotFound(token)
-        return found.decode()
+        return response.decode()
 
     async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
         """Return traces that contain the whole response, so that another process can serve it if this one dies."""
-        return [{"token": one.token, "answer": one.key_authorization} for one in challenges]
+        return [{"token": challenge.token, "answer": challenge.key_authorization} for challenge in challenges]
 
     @override
     def _entry(self, trace: Trace) -> tuple[str, bytes]:
@@ -249,16 +249,17 @@ class TlsChallenges(_SharedChallenges):
 
     async def certificate(self, asked: str) -> bytes:
         """Return a new key and certificate in PEM that answer for a server name (SNI). Raises ChallengeNotFound."""
-        found = await self._find(_PREFIX + asked.lower())
-        if found is None:
+        response = await self._find(_PREFIX + asked.lower())
+        if response is None:
             raise ChallengeNotFound(asked)
-        name, _, answer = found.decode().partition(" ")
-        return make_validation_certificate(parse_identifier(name), answer)
+        name, _, key_authorization = response.decode().partition(" ")
+        return make_validation_certificate(parse_identifier(name), key_authorization)
 
     async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
         """Return the traces, which contain the whole response, as for http-01."""
         return [
-            {"type": self.type, "name": one.identifier.value, "answer": one.key_authorization} for one in challenges
+            {"type": self.type, "name": challenge.identifier.value, "answer": challenge.key_authorization}
+            for challenge in challenges
         ]
 
     @override

@@ -1,7 +1,7 @@
-"""Budgets for orders at each CA, kept in the shared map so that the next leader continues from there.
+"""Tracks the rate limit budgets of each CA, in the shared map so that the next leader continues from there.
 
-The map lasts as long as any node runs. After all nodes have stopped, budgets start full. If a CA disagrees, it says so
-once: its `Retry-After` takes precedence over everything else.
+The map lasts as long as any node runs. After all nodes have stopped, budgets start full. If a CA disagrees, it rejects
+one order: its `Retry-After` takes precedence over everything else.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from acme_manager.services.state.tables import Entries
 
 _log = structlog.get_logger(__name__)
 
-_MOST = 20_000  # entries per issuer; beyond that, the least relevant are dropped
+_MOST = 20_000  # beyond that, the least relevant are dropped
 _SWEEP_EVERY = timedelta(minutes=1)
-_UNSAID = 900.0  # seconds: a pause if the CA gives no length
+_UNSAID = 900.0  # if the CA sends no Retry-After
 
 
 class Budgets:
-    """One ledger per issuer. Any node may read them; only the leader spends."""
+    """Keeps one ledger of rate limit usage for each issuer. Any node may read them; only the leader spends."""
 
     def __init__(self, settings: Settings, shared: SharedMap, clock: Clock) -> None:
         self.settings = settings
@@ -52,41 +52,41 @@ class Budgets:
         return self._entries.watched_by(self._changed)
 
     def go_by(self, new: Config) -> None:
-        """Forget what CAs have said that others take the place of, under the same names."""
-        for name, one in self.settings.issuers.items():
-            if name in new.issuers and new.issuers[name].ca_dir_url != one.ca_dir_url:
+        """Clear the ledger of each issuer whose name now refers to a different CA."""
+        for name, config in self.settings.issuers.items():
+            if name in new.issuers and new.issuers[name].ca_dir_url != config.ca_dir_url:
                 self._as_leader(name, dict.fromkeys(self.ledger(name)))
 
     def now(self) -> datetime:
-        """Return the time that `wait` would count from."""
+        """Return the current time of the clock that the budgets use."""
         return self._clock.now()
 
     def limits(self, issuer: str) -> Limits:
-        """Return what that CA allows: everything, if it is no longer configured."""
+        """Return an issuer's rate limits; no limits if it is no longer configured."""
         config = self.settings.issuers.get(issuer)
         return PRESETS["none"] if config is None else config.limits
 
     def ledger(self, issuer: str) -> budget.Ledger:
-        """Return what is known about that CA, as a view."""
+        """Return a view of an issuer's recorded usage and pauses."""
         return self._ledgers.get(issuer, {})
 
     def wait(self, issuer: str, wanted: WantedOrder) -> tuple[float, str]:
-        """Return the seconds until there is room for an order, and which limit delays it; 0.0 and "" if none does."""
-        needed, reason = budget.wait(self.limits(issuer), self.ledger(issuer), wanted, self._clock.now())
-        return needed.total_seconds(), reason
+        """Return the seconds until an order fits the limits, and the limit that delays it; 0.0 and "" if none does."""
+        delay, reason = budget.wait(self.limits(issuer), self.ledger(issuer), wanted, self._clock.now())
+        return delay.total_seconds(), reason
 
     def end_of(self, seconds: float) -> str:
-        """Return when a wait from now on is over, for people who may read it days later."""
+        """Format the absolute time at which a wait ends, since the message may be read days later."""
         return f"{self._clock.now() + timedelta(seconds=seconds + 60):%Y-%m-%d %H:%M} UTC"
 
     def spend(self, issuer: str, wanted: WantedOrder) -> None:
         """Record an order that is about to be placed. Raises NotLeader, NoQuorum."""
-        at = self._clock.now()
-        self._sweep(at)
-        self._write(issuer, budget.spend(self.limits(issuer), self.ledger(issuer), wanted, at))
+        now = self._clock.now()
+        self._sweep(now)
+        self._write(issuer, budget.spend(self.limits(issuer), self.ledger(issuer), wanted, now))
 
     def admit(self, issuer: str, wanted: WantedOrder) -> None:
-        """Spend what an order needs, or raise BudgetSpent with the seconds until it is within the rate limits."""
+        """Spend an order's budget, or raise BudgetSpent with the seconds until it is within the rate limits."""
         seconds, reason = self.wait(issuer, wanted)
         if seconds:
             raise BudgetSpent(
@@ -99,13 +99,13 @@ class Budgets:
 
     @contextmanager
     def ordering(self, issuer: str, wanted: WantedOrder, *, resumed: bool = False) -> Iterator[None]:
-        """Place an order, or resume one, and complete it inside this block.
+        """Account for an order that is placed or resumed, and completed, inside this block.
 
-        Raises BudgetSpent before the block starts. If the order fails, what it took from the limits on certificates is
-        given back, and what the CA says about it applies to later orders.
+        Raises BudgetSpent before the block starts. If the order fails, its charge against the certificate limits is
+        refunded, and the CA's error is applied to later orders.
         """
-        began = self._clock.now()
-        taken = budget.refundable(self.limits(issuer), self.ledger(issuer), wanted, began)
+        started_at = self._clock.now()
+        refundable = budget.refundable(self.limits(issuer), self.ledger(issuer), wanted, started_at)
         if not resumed:
             self.admit(issuer, wanted)
         try:
@@ -113,50 +113,50 @@ class Budgets:
         except Unavailable:
             raise  # the order may still succeed
         except AcmeManagerError as error:
-            given_back = budget.refund(self.limits(issuer), self.ledger(issuer), taken, began, self._clock.now())
-            self._as_leader(issuer, given_back)
+            refund = budget.refund(self.limits(issuer), self.ledger(issuer), refundable, started_at, self._clock.now())
+            self._as_leader(issuer, refund)
             self.refused(issuer, wanted.identifiers, error)
             raise
         self.issued(issuer, wanted.identifiers)
 
     def issued(self, issuer: str, identifiers: Iterable[Identifier]) -> None:
         """Record that all of these names have been validated, which ends their series of consecutive failures."""
-        forgotten = budget.succeed(self.ledger(issuer), identifiers)
-        self._as_leader(issuer, dict.fromkeys(forgotten))
+        cleared_keys = budget.succeed(self.ledger(issuer), identifiers)
+        self._as_leader(issuer, dict.fromkeys(cleared_keys))
 
     def refused(self, issuer: str, identifiers: Iterable[Identifier], error: AcmeManagerError) -> None:
-        """Learn from a CA's answer to an order: how long to leave it alone, and which names failed validation."""
+        """Record a CA's rejection of an order: how long to pause orders, and which names failed validation."""
         names = tuple(identifiers)
-        at = self._clock.now()
+        now = self._clock.now()
         ledger = self.ledger(issuer)
         if isinstance(error, BudgetSpent) or not isinstance(error, IssuanceFailed):
             return  # the CA was not asked, or did not answer
-        if paused_names(error.problem):  # waiting does not help: once a person has unpaused them, they can be ordered
+        if paused_names(error.problem):  # waiting does not help: a user has to unpause them
             self.issued(issuer, names)
             return
         if isinstance(error, IssuerRateLimited) and error.problem is None and error.retry_after is None:
-            return  # what is in front of the CA wants fewer requests, not fewer orders (issuance/rate_limiter.py)
+            return  # a proxy before the CA limits requests, not orders (issuance/rate_limiter.py)
         if isinstance(error, IssuerRateLimited):
             seconds = min(_UNSAID if error.retry_after is None else error.retry_after, budget.LONGEST_PAUSE)
-            error.retry_after = seconds  # for who has asked: until then, they would get the same answer
+            error.retry_after = seconds  # for the caller: an earlier retry would get the same error
             error.args = (f"rate limited until {self.end_of(seconds)}: {error}", *error.args[1:])
             buckets = blamed(error.problem, names)
-            about = ", ".join(bucket.about for bucket in buckets) or "all orders"
+            affected = ", ".join(bucket.about for bucket in buckets) or "all orders"
             _log.warning(
                 "rate limited by the CA; affected orders are paused until the limit resets. To issue sooner, use "
                 "another issuer",
                 issuer=issuer,
-                about=about,
+                about=affected,
                 error=str(error),
                 told="rate_limit",
             )
-            self._as_leader(issuer, budget.pause(buckets, seconds, at))
+            self._as_leader(issuer, budget.pause(buckets, seconds, now))
         elif error.problem is not None:
             failed = failed_names(error.problem, names)
-            self._as_leader(issuer, budget.fail(self.limits(issuer), ledger, failed, at))
+            self._as_leader(issuer, budget.fail(self.limits(issuer), ledger, failed, now))
 
     def _as_leader(self, issuer: str, changes: Mapping[str, datetime | None]) -> None:
-        """Write what an order has taught us. Losing leadership is only logged: the order's result must be reported."""
+        """Write ledger changes. Losing the leadership is only logged, since the order's result must be reported."""
         try:
             self._write(issuer, changes)
         except Unavailable as error:
@@ -178,27 +178,30 @@ class Budgets:
         """Drop entries that have expired or exceed the maximum, and issuers that are no longer configured."""
         if abs(at - self._swept) < _SWEEP_EVERY:
             return
-        self._swept, passed = at, self._clock.passed()
+        self._swept = at
+        passed = self._clock.passed()
         for issuer, ledger in tuple(self._ledgers.items()):
-            known = issuer in self.settings.issuers
-            self._write(issuer, dict.fromkeys(budget.outdated(ledger, passed) if known else [*ledger]))
+            is_configured = issuer in self.settings.issuers
+            self._write(issuer, dict.fromkeys(budget.outdated(ledger, passed) if is_configured else [*ledger]))
             if len(ledger) > _MOST:
-                least = heapq.nsmallest(len(ledger) - _MOST, ledger, key=lambda key: (_relevance(key), ledger[key]))
-                self._write(issuer, dict.fromkeys(least))
+                least_relevant = heapq.nsmallest(
+                    len(ledger) - _MOST, ledger, key=lambda key: (_relevance(key), ledger[key])
+                )
+                self._write(issuer, dict.fromkeys(least_relevant))
                 _log.info(
                     "too many rate limit counters for this CA; the least used counters were dropped. No action is "
                     "needed",
                     issuer=issuer,
-                    forgotten=len(least),
+                    forgotten=len(least_relevant),
                 )
 
     def _changed(self, key: str, at: datetime | None) -> None:
-        issuer, _, inner = key.partition("/")
+        issuer, _, ledger_key = key.partition("/")
         ledger = self._ledgers.setdefault(issuer, {})
         if at is not None:
-            ledger[inner] = at
+            ledger[ledger_key] = at
             return
-        ledger.pop(inner, None)
+        ledger.pop(ledger_key, None)
         if not ledger:
             del self._ledgers[issuer]
 
@@ -209,7 +212,7 @@ def _read_time(_key: str, value: bytes) -> datetime:
 
 
 def _relevance(key: str) -> int:
-    """Return how much depends on an entry: on a set's bucket one certificate, on the account's and on pauses many."""
+    """Rank an entry for eviction: a name set's bucket affects one certificate, the account's and pauses affect many."""
     if key.startswith(f"{LimitKind.SET}/"):
         return 0
     return 2 if key == ACCOUNT.key or Bucket.of_pause(key) else 1
@@ -217,7 +220,7 @@ def _relevance(key: str) -> int:
 
 _LOW = 0.2  # a bucket is shown when no more than this share is left
 _NEVER = datetime.max.replace(tzinfo=UTC)
-_SHOWN = 100  # maximum number of buckets shown, emptiest first, and of pauses
+_SHOWN = 100  # of buckets (emptiest first), and of pauses
 
 
 class Level(msgspec.Struct, frozen=True, kw_only=True):
@@ -245,7 +248,7 @@ class IssuerBudget(msgspec.Struct, frozen=True, kw_only=True):
     pauses: tuple[Pause, ...]
 
     def without_names(self) -> IssuerBudget:
-        """Return what an owner may see: the account's figures, but no domains, which may be another owner's."""
+        """Return the part that an owner may see: the account's usage, but no domains, which may be another owner's."""
         return replace(
             self,
             levels=tuple(level for level in self.levels if not level.about),
@@ -255,37 +258,39 @@ class IssuerBudget(msgspec.Struct, frozen=True, kw_only=True):
 
 def report(budgets: Budgets) -> Mapping[str, IssuerBudget]:
     """Return the budget of each configured issuer, by name."""
-    at = budgets.now()
-    return {name: _budget(budgets.limits(name), budgets.ledger(name), at) for name in budgets.settings.issuers}
+    now = budgets.now()
+    return {name: _budget(budgets.limits(name), budgets.ledger(name), now) for name in budgets.settings.issuers}
 
 
 def _budget(limits: Limits, ledger: Ledger, at: datetime) -> IssuerBudget:
-    """A ledger may have thousands of entries, few of which are shown."""
-    low_from = {
-        kind.value: at + limit.interval * (limit.count - int(limit.count * _LOW) - 1)
-        for kind in LimitKind
-        if (limit := limits.of(kind)) is not None
-    }
+    """Summarize an issuer's ledger. It may have thousands of entries, few of which are reported."""
+    low_threshold = dict[str, datetime]()  # by kind: a bucket that is full again only after this time is low
+    for limit_kind in LimitKind:
+        limit = limits.of(limit_kind)
+        if limit is not None:
+            low_threshold[limit_kind.value] = at + limit.interval * (limit.count - int(limit.count * _LOW) - 1)
     latest = _latest(limits, at)
-    low = [
-        _level(bucket, limits, ledger, at)
-        for key, full_at in ledger.items()
-        if low_from.get(kind := key.partition("/")[0], _NEVER) < full_at <= latest[kind]
-        and (bucket := Bucket.of(key))
-        and bucket.about
-    ]
-    pauses = [
-        Pause(about=bucket.shown, until=until)
-        for key in ledger
-        if (bucket := Bucket.of_pause(key)) is not None and (until := paused_until(ledger, bucket, at)) > at
-    ]
+    low = list[Level]()
+    for key, full_at in ledger.items():
+        kind = key.partition("/")[0]
+        if low_threshold.get(kind, _NEVER) < full_at <= latest[kind]:
+            bucket = Bucket.of(key)
+            if bucket and bucket.about:
+                low.append(_level(bucket, limits, ledger, at))
+    pauses = list[Pause]()
+    for key in ledger:
+        paused_bucket = Bucket.of_pause(key)
+        if paused_bucket is not None:
+            until = paused_until(ledger, paused_bucket, at)
+            if until > at:
+                pauses.append(Pause(about=paused_bucket.shown, until=until))
     return IssuerBudget(
         limits=limits,
         levels=(
             *([_level(ACCOUNT, limits, ledger, at)] if limits.of(ACCOUNT.kind) else []),
-            *sorted(low, key=lambda one: (one.left / one.count, one.kind, one.about))[:_SHOWN],
+            *sorted(low, key=lambda level: (level.left / level.count, level.kind, level.about))[:_SHOWN],
         ),
-        pauses=tuple(sorted(pauses, key=lambda one: (one.about, one.until))[:_SHOWN]),
+        pauses=tuple(sorted(pauses, key=lambda pause: (pause.about, pause.until))[:_SHOWN]),
     )
 
 
@@ -309,7 +314,7 @@ def _level(bucket: Bucket, limits: Limits, ledger: Ledger, at: datetime) -> Leve
 
 
 class BudgetCollector(Collector):
-    """Reads the shared map on each scrape, so that the figures are right on every node."""
+    """Exports the CA budgets as metrics. Reads the shared map on each scrape, so they are right on every node."""
 
     def __init__(self, budgets: Budgets) -> None:
         self._budgets = budgets
@@ -319,7 +324,7 @@ class BudgetCollector(Collector):
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """Yield what is left now."""
+        """Yield the remaining budget and the pause of each issuer."""
         remaining = GaugeMetricFamily(
             f"{PREFIX}_issuer_budget_remaining",
             "Remaining capacity of a CA's rate limit; for limits per name or domain, the lowest remaining capacity",
@@ -331,20 +336,21 @@ class BudgetCollector(Collector):
             "paused",
             labels=["issuer"],
         )
-        at = self._budgets.now()
+        now = self._budgets.now()
         for name in self._budgets.settings.issuers:
             limits = self._budgets.limits(name)
             ledger = self._budgets.ledger(name)
-            last = dict[str, datetime]()
-            latest = _latest(limits, at)
+            last_refill = dict[str, datetime]()
+            latest = _latest(limits, now)
             for key, full_at in ledger.items():  # the emptiest bucket of each kind is full again last
                 kind = key.partition("/")[0]
-                if full_at <= latest.get(kind, at):
-                    last[kind] = max(last.get(kind, at), full_at)
-            for limited in LimitKind:
-                if (limit := limits.of(limited)) is not None:
-                    remaining.add_metric([name, limited], limit.left(last.get(limited, at), at))
-            until = paused_until(ledger, ACCOUNT, at)
-            paused.add_metric([name], until.timestamp() if until > at else 0)
+                if full_at <= latest.get(kind, now):
+                    last_refill[kind] = max(last_refill.get(kind, now), full_at)
+            for limit_kind in LimitKind:
+                limit = limits.of(limit_kind)
+                if limit is not None:
+                    remaining.add_metric([name, limit_kind], limit.left(last_refill.get(limit_kind, now), now))
+            until = paused_until(ledger, ACCOUNT, now)
+            paused.add_metric([name], until.timestamp() if until > now else 0)
         yield remaining
         yield paused

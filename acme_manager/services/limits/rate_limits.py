@@ -1,7 +1,7 @@
-"""Rate limits of our own API: how often each owner may order the same certificate (`common.rate_limit_*`).
+"""Rate limits of this server's API: how often each owner may order the same certificate (`common.rate_limit_*`).
 
-Only requests that a CA has to work for count. A request is counted in advance, in one step, and the count is given back
-if it fails before the CA is to validate something, or to issue. The counts are in the shared map, for the next leader.
+Only requests that cause work at a CA count. A request is counted in advance, atomically, and refunded if it fails
+before the CA validates or issues anything. The counts are in the shared map, for the next leader.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from acme_manager.services.runtime.dependencies import Base
 from acme_manager.services.state.tables import Entries
 
 PREFIX = "ratelimit/"  # the Go original's name for these keys
-_WEEK = 7 * 86400.0  # seconds
+_WEEK = 7 * 86400.0
 
 
 class RequestLimit(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.start + timedelta(seconds=self.window if window is None else window)
 
     def is_over(self, window: float, at: datetime) -> bool:
-        """Return whether a window of that length has ended, or when it did is unknown: a clock was ahead."""
+        """Return True if a window of that length has ended, or if its start is unreliable because a clock was ahead."""
         return at > self.end(window) or is_ahead(self.start.timestamp(), at.timestamp())
 
 
@@ -97,12 +97,12 @@ def spend(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datet
         count = usage.request_count
         if count >= limit.max_requests:
             seconds = max(1, math.ceil((usage.end(limit.window) - at).total_seconds()))
-            whose = (
+            team_detail = (
                 ""
                 if id.issuer or id.name
                 else f" (the team '{id.owner}' has a weekly order limit of {limit.max_requests})"
             )
-            raise RateLimited(f"rate limit exceeded{whose}, retry after {seconds}s", seconds)
+            raise RateLimited(f"rate limit exceeded{team_detail}, retry after {seconds}s", seconds)
     return Usage(
         owner=id.owner,
         issuer=id.issuer,
@@ -129,7 +129,7 @@ def forget_orders(shared: SharedMap, id: CertificateId) -> None:
 
 
 class RateLimits:
-    """The counts, written by the leader and readable on every node."""
+    """Limits orders per certificate and per team. The leader writes the counts; every node can read them."""
 
     def __init__(self, base: Base, progress: IssuanceProgress) -> None:
         context = base.context
@@ -153,8 +153,8 @@ class RateLimits:
         Raises RateLimited at once if there have been too many, and NotLeader or NoQuorum if the count can't be written.
         """
         spent = self._with_one_more(caller, wanted)
-        for one in spent:
-            self._counts.put(one.id.key, one)
+        for usage in spent:
+            self._counts.put(usage.id.key, usage)
         steps = set[Step]()
         refused = False
         try:
@@ -165,11 +165,11 @@ class RateLimits:
             raise
         finally:
             if steps <= {Step.ORDERED} and not refused:
-                for one in spent:
-                    self._give_back(one)
+                for usage in spent:
+                    self._give_back(usage)
 
     def check(self, caller: Token, wanted: Certificate) -> None:
-        """Raise RateLimited if there have been too many, without counting anything."""
+        """Raise RateLimited if another order would exceed a limit, without counting anything."""
         self._with_one_more(caller, wanted)
 
     def seconds_until_renewal(self, caller: Token, certificate: Certificate) -> float:
@@ -184,13 +184,13 @@ class RateLimits:
 
     def this_week(self, owner: str) -> int:
         """Return how many orders an owner has placed in the present week of the limit for its team."""
-        used = self._counts.get(CertificateId(owner).key)
-        return 0 if used is None or used.is_over(_WEEK, self._clock.now()) else used.request_count
+        usage = self._counts.get(CertificateId(owner).key)
+        return 0 if usage is None or usage.is_over(_WEEK, self._clock.now()) else usage.request_count
 
     def list(self, access: Access = EVERYTHING) -> Sequence[Usage]:
         """Return the counts for visible certificates, sorted by key."""
-        found = sorted(self._counts.items("" if access.owner is None else f"{access.owner}/"), key=itemgetter(0))
-        return [usage for _, usage in found if usage.issuer and access.covers(self._about(usage))]
+        entries = sorted(self._counts.items("" if access.owner is None else f"{access.owner}/"), key=itemgetter(0))
+        return [usage for _, usage in entries if usage.issuer and access.covers(self._about(usage))]
 
     def _about(self, usage: Usage) -> Certificate:
         ordered = Certificate(owner=usage.owner, issuer=usage.issuer, domain=usage.domain)
@@ -198,30 +198,30 @@ class RateLimits:
 
     async def forget_expired(self) -> None:
         """As the leader, remove counts that no longer limit any token of their owner. Raises NotLeader, NoQuorum."""
-        at = self._clock.now()
-        general = self._limit()
-        longest: dict[str, float] = {}  # longest window of each owner's tokens, in seconds
+        now = self._clock.now()
+        default_limit = self._limit()
+        max_window: dict[str, float] = {}  # among each owner's tokens, in seconds
         for token in [token for _, token in self._state.tokens.items()]:
-            longest[token.username] = max(limit_of(token, general).window, longest.get(token.username, 0))
-        await self._counts.tidy(lambda _, one: one.is_over(max(one.window, longest.get(one.owner, 0)), at))
+            max_window[token.username] = max(limit_of(token, default_limit).window, max_window.get(token.username, 0))
+        await self._counts.tidy(lambda _, usage: usage.is_over(max(usage.window, max_window.get(usage.owner, 0)), now))
 
     def _with_one_more(self, caller: Token, wanted: Certificate) -> Sequence[Usage]:
         """Return the counts with one more order: for the certificate, and for its owner if that is a limited team.
 
-        Renewals take nothing from a team, whoever orders them: ACME clients do so themselves. An order that
-        replaces a leaked key is never held up by the limit for the certificate.
+        Renewals don't count against a team, whoever orders them, since ACME clients order their own. An order that
+        replaces a leaked key is never delayed by the limit for the certificate.
         """
-        present = self._state.certificates.get(wanted.id.key)
-        weekly = self._state.team(wanted.owner).orders_a_week
+        current = self._state.certificates.get(wanted.id.key)
+        weekly_limit = self._state.team(wanted.owner).orders_a_week
         limits = dict[CertificateId, RequestLimit]()
-        if self._settings.common.rate_limit_enabled and not (present and self._needs_new_key(present)):
+        if self._settings.common.rate_limit_enabled and not (current and self._needs_new_key(current)):
             limits[wanted.id] = limit_of(caller, self._limit())
-        if weekly and not (present and set(present.identifiers) == set(wanted.identifiers)):
-            limits[CertificateId(wanted.owner)] = RequestLimit(_WEEK, weekly)
+        if weekly_limit and not (current and set(current.identifiers) == set(wanted.identifiers)):
+            limits[CertificateId(wanted.owner)] = RequestLimit(_WEEK, weekly_limit)
         try:
             return [spend(self._counts.get(id.key), id, limit, self._clock.now()) for id, limit in limits.items()]
         except RateLimited:
-            self._blocked.labels(wanted.issuer, wanted.owner, "update" if present else "create").inc()
+            self._blocked.labels(wanted.issuer, wanted.owner, "update" if current else "create").inc()
             raise
 
     def _needs_new_key(self, certificate: Certificate) -> bool:
@@ -230,12 +230,12 @@ class RateLimits:
 
     def _give_back(self, spent: Usage) -> None:
         key = spent.id.key
-        left = give_back(self._counts.get(key), spent)
+        remaining = give_back(self._counts.get(key), spent)
         with suppress(Unavailable):  # no longer the leader: the request stays counted until the window ends
-            if left is None:
+            if remaining is None:
                 self._counts.remove(key)
             else:
-                self._counts.put(key, left)
+                self._counts.put(key, remaining)
 
     def _limit(self) -> RequestLimit:
         common = self._settings.common

@@ -12,22 +12,22 @@ from acme_manager.services.runtime.dependencies import Base
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class LimitServices:
-    """How much may be ordered."""
+    """The services that limit how many certificates may be ordered."""
 
-    budgets: Budgets  # what the CAs allow
-    rate_limits: RateLimits  # what we allow
+    budgets: Budgets  # the rate limits of the CAs
+    rate_limits: RateLimits  # the rate limits of this server's API
 
 
 def make_limits(base: Base, progress: IssuanceProgress) -> LimitServices:
-    """Make what counts orders."""
+    """Create the CA budgets and the API rate limits, and register their background tasks."""
     context = base.context
     ring = base.ring
-    duties = base.duties
+    tasks = base.duties
     budgets = Budgets(context.settings, ring, context.clock)
     context.registry.register(BudgetCollector(budgets))
     rate_limits = RateLimits(base, progress)
 
-    duties.follow(budgets.following)
-    duties.upkeep.append(rate_limits.forget_expired)
-    duties.kept.append(PREFIX)
+    tasks.follow(budgets.following)
+    tasks.upkeep.append(rate_limits.forget_expired)
+    tasks.kept.append(PREFIX)
     return LimitServices(budgets=budgets, rate_limits=rate_limits)

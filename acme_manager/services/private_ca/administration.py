@@ -64,28 +64,28 @@ def parse_serial(text: str, field: str) -> int:
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class PrivateCas:
-    """The private CAs, by the name of an issuer. Methods raise NotFound, Unavailable and IssuanceFailed.
+    """Administers the private CAs, by issuer name. Methods raise NotFound, Unavailable and IssuanceFailed.
 
-    Those that change something run on the leader.
+    Methods that change something run on the leader.
     """
 
     _base: Base
     _store: CertificateStore
     _revocations: Revocations
-    _check_managed_certificates: Callable[[], None]  # has those renewed that a CRL lists
+    _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
     _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
 
     def add_duties(self, engines: Callable[[str], PkiEngine]) -> None:
         """Have the leader maintain the built-in CA and all CRLs, and have every node watch the CRLs."""
-        duties = self._base.duties
+        tasks = self._base.duties
         set_up_now = Bell()
         reconcile_now = Bell()
-        duties.again += [set_up_now, reconcile_now]
+        tasks.again += [set_up_now, reconcile_now]
         self._set_up_built_in_ca = HouseCa(self._base, engines, after_set_up=reconcile_now.ring).run_once
-        duties.leading.every(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
-        duties.leading.every(_RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now)
-        duties.watch(_SET_UP_INTERVAL_SECONDS, "CRLs", partial(ending_lists, self._base), once_loaded=True)
-        duties.watch(_CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.crl_problems, once_loaded=True)
+        tasks.leading.every(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
+        tasks.leading.every(_RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now)
+        tasks.watch(_SET_UP_INTERVAL_SECONDS, "CRLs", partial(ending_lists, self._base), once_loaded=True)
+        tasks.watch(_CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.crl_problems, once_loaded=True)
 
     def get(self, issuer: str) -> EngineCa:
         """Return the private CA behind an issuer."""
@@ -106,10 +106,10 @@ class PrivateCas:
 
     async def reconcile(self) -> Figures:
         """Make the CRLs of all engines agree with the copies of revoked certificates in storage."""
-        figures = Counter[str]()
+        totals = Counter[str]()
         for ca in dict.fromkeys(self._by_issuer().values()):
-            figures.update(await ca.reconcile())
-        return figures
+            totals.update(await ca.reconcile())
+        return totals
 
     async def crl_problems(self) -> Findings:
         """Return the parts `crl ENGINE` of `/ready`, for the engines that have a problem."""
@@ -229,7 +229,7 @@ class PrivateCas:
         return await self.get(issuer).recovery.expired_among(serials)
 
     async def restore_revocations(self, issuer: str, crl: str) -> RestoredRevocations:
-        """Revoke what an earlier CRL (PEM) lists and the current CRL lacks. Also raises InvalidRequest, Conflict."""
+        """Revoke the serials that an earlier CRL (PEM) lists and the current lacks. Raises InvalidRequest, Conflict."""
         ca = self.get(issuer)
         await self._base.ring.confirm()
         result = await ca.restore_from(crl)
@@ -251,17 +251,17 @@ class PrivateCas:
         await self._publish_roots(ca)
 
     async def retire_root(self, issuer: str, fingerprint: str, *, force: bool) -> Authority:
-        """Remove a root from the trust bundle for good, and return it. Also raises Conflict.
+        """Permanently remove a root from the trust bundle, and return it. Also raises Conflict.
 
         Without `force`, a root is refused while current certificates chain to it.
         """
         ca = self.get(issuer)
         published = await ca.published()
-        wanted = fingerprint.lower().replace(":", "")
+        normalized = fingerprint.lower().replace(":", "")
         roots = [authority for authority in published.authorities if authority.is_root]
-        root = next((root for root in roots if root.fingerprint == wanted), None)
+        root = next((root for root in roots if root.fingerprint == normalized), None)
         if root is None:
-            raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {wanted[:64]}")
+            raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {normalized[:64]}")
         if not root.retired:
             if self._base.ring.format() < formats.RETIRED_ROOTS:
                 raise Conflict(
@@ -296,13 +296,13 @@ class PrivateCas:
             )
 
     async def _require_unused(self, ca: EngineCa, published: Published, root: Authority) -> None:
-        """Raise Conflict if hosts would refuse a current certificate. If any is under an old root, the oldest are."""
+        """Raise Conflict if a current certificate depends on the root. Checking the oldest certificates is enough."""
         issuers = {name for name, other in self._by_issuer().items() if other is ca}
         now = self._base.clock.now()
         managed = list[Certificate]()
         async for record in self._base.state.certificates.each():
-            life = life_of(record) if record.actual_issuer in issuers else None
-            if life is not None and life.end > now:
+            validity = life_of(record) if record.actual_issuer in issuers else None
+            if validity is not None and validity.end > now:
                 managed.append(record)
         for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
             if await self._depends_on(record, published, root):
@@ -326,7 +326,7 @@ def _trusted_roots_of(certificate: x509.Certificate, authorities: Sequence[Autho
 
 
 def _require_other_default(ca: EngineCa, published: Published, root: Authority) -> None:
-    """Raise Conflict if the operator's engine signs under a root."""
+    """Raise Conflict if the default issuer of the operator's engine chains only to this root."""
     for default in (authority for authority in published.authorities if authority.is_default):
         if _trusted_roots_of(default.certificate, published.authorities) == {root.certificate}:
             raise Conflict(

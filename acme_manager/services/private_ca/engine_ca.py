@@ -17,7 +17,7 @@ from acme_manager.services.private_ca.records import CaRecords
 from acme_manager.services.private_ca.recovery import Recovery, RestoredRevocations
 from acme_manager.services.private_ca.revoker import CaRevoker
 
-_ALERT_AT_SHARE_LEFT = 0.4  # of a CRL's lifetime; it should have been rebuilt at one half
+_ALERT_AT_SHARE_LEFT = 0.4  # a CRL should have been rebuilt at one half
 _LOST_ALERT_SECONDS = 3600.0  # agents send their CRL again at each run
 
 
@@ -98,7 +98,7 @@ class EngineCa:
     async def crl_problem(self) -> str | None:
         """Return why a CRL can't be built or is incomplete, or None. A rebuild that has failed is tried again."""
         published = None
-        with suppress(IssuanceFailed, Unavailable):  # the causes are noted, or storage and issuer report them
+        with suppress(IssuanceFailed, Unavailable):  # recorded below, or reported by storage and the issuer
             if self._publication.rebuild_error:
                 await self.revoker.rebuild_and_publish()
             published = await self._publication.read()

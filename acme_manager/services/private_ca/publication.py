@@ -1,4 +1,4 @@
-"""What hosts get from a PKI engine: its roots and its CRLs."""
+"""Reads and caches the roots and CRLs that a PKI engine publishes to hosts."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class _CachedCrl(msgspec.Struct, frozen=True, kw_only=True):
 class Publication:
     """Reads the roots and CRLs of an engine. Its methods raise Unavailable and IssuanceFailed.
 
-    `read` never returns what was current before a change that any node has announced.
+    `read` never returns a state from before a change that any node has announced.
     """
 
     def __init__(self, engine: Engine, records: CaRecords, clock: Clock, *, built_in: bool) -> None:

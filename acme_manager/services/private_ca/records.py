@@ -1,4 +1,4 @@
-"""What storage holds about private CAs beside their PKI engines. Backups include these records, but no engine."""
+"""The storage records of private CAs, outside their PKI engines. Backups include these records, but no engine."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ class _ImmutableRecords(Generic[T]):
         """Return the records by path."""
         records = self._records
         paths = await records.storage.list(records.kind.at(records.prefix))
-        found = {path: self._cached[path] for path in paths if path in self._cached}
-        unread = [path for path in paths if path not in found]
+        by_path = {path: self._cached[path] for path in paths if path in self._cached}
+        unread = [path for path in paths if path not in by_path]
         results = await together(records.at, unread, at_once=MAX_CONCURRENCY)
         for path, (record, _) in zip(unread, results, strict=True):
             if record is not None:
-                found[path] = record
-        self._cached = found
-        return found
+                by_path[path] = record
+        self._cached = by_path
+        return by_path
 
     async def add(self, record: T) -> None:
         """Store a new record."""
@@ -97,7 +97,7 @@ class CaRecords:
 
     async def announce_change(self) -> None:
         """Make every node read the roots and CRLs again before it serves them."""
-        with suppress(StaleVersion):  # somebody has just written another token, which has the same effect
+        with suppress(StaleVersion):  # another node has just written a new token, which has the same effect
             await self._version.put(_Version(token_hex(8)))
 
     async def revoked_serials(self) -> set[int]:

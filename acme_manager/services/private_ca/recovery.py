@@ -1,4 +1,4 @@
-"""Revokes again what a restore has lost.
+"""Restores the revocations that were lost in a storage restore.
 
 There are two sources. Storage has a copy of each revoked certificate, which covers the time up to the backup. Agents
 have the last CRL, which covers the time after the backup.
@@ -35,7 +35,7 @@ _RETRY_SECONDS = 10.0
 
 
 class RestoredRevocations(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to an agent's CRL. `droppable` are the serial numbers that its next CRL may lack."""
+    """The response to an agent's CRL. `droppable` are the serial numbers that its next CRL may lack."""
 
     droppable: Collection[int]
     restored: int = 0
@@ -90,7 +90,7 @@ class Recovery:
         return published
 
     async def _unlisted(self) -> tuple[Published, list[int]]:
-        """Return what is published, and the serial numbers of the copies that no CRL lists."""
+        """Return the published CRLs, and the serial numbers of the copies that no CRL lists."""
         copies = await self._records.revoked_serials()  # first: a copy is written after its CRL is published
         published = await self._publication.read()
         return published, list(copies - _listed_serials(published))
@@ -101,7 +101,7 @@ class Recovery:
         return published, [certificate for certificate in certificates if certificate]
 
     async def reconcile(self) -> Mapping[str, int]:
-        """As the leader, make the CRLs and the copies in storage agree. Returns what was done."""
+        """As the leader, make the CRLs and the copies in storage agree. Return the counts of the changes."""
         published, unlisted = await self._unlisted_certificates()
         passed = self._clock.passed()
         lost = [certificate async for certificate in Gently(unlisted) if _is_lost(certificate, published, passed)]
@@ -154,12 +154,13 @@ class Recovery:
         return self._expired.intersection(serials)
 
     async def restore_from(self, pem: str) -> RestoredRevocations:
-        """As the leader, revoke what an earlier CRL lists and the current CRL lacks. Also raises InvalidRequest.
+        """As the leader, revoke the serials that an earlier CRL lists and the current CRL lacks.
 
-        The CA's signature on the CRL proves that the serial numbers were revoked, so any agent may send it.
+        The CA's signature on the CRL proves that they were revoked, so any agent may send it. Also raises
+        InvalidRequest.
         """
         async with self._restoring:  # after a restore, all agents send the same CRL
-            self._publication.invalidate()  # as in `expired_among`
+            self._publication.invalidate()  # the agent may have got a newer CRL from another node
             published = await self.complete_publication()
             signer, this_update, entries = await aside(len(pem) > LARGE_CRL_BYTES, _read_proof, pem, published)
             if signer is None or signer.crl is None or signer.certificate.not_valid_after_utc <= self._clock.passed():
@@ -186,8 +187,8 @@ class Recovery:
 
     async def _stored_in_engine(self, serials: Collection[int]) -> list[x509.Certificate]:
         looked_up = list(islice(serials, _MAX_ENGINE_LOOKUPS))
-        found = await together(partial(stored_certificate, self._engine), looked_up, at_once=MAX_CONCURRENCY)
-        return [stored.certificate for stored in found if stored]
+        results = await together(partial(stored_certificate, self._engine), looked_up, at_once=MAX_CONCURRENCY)
+        return [stored.certificate for stored in results if stored]
 
     async def _revoke_lost(
         self, signer: Authority, lost: Mapping[int, datetime], stored: Sequence[x509.Certificate]

@@ -27,7 +27,7 @@ _EXPIRY_MARGIN = timedelta(minutes=1)  # the engine does not revoke a certificat
 
 @attrs.define(eq=False)
 class _Request:
-    """A certificate that waits for the next rebuild of the CRL, and what the engine has answered."""
+    """A certificate that waits for the next rebuild of the CRL, with the engine's response."""
 
     certificate: x509.Certificate
     sent: bool = False
@@ -82,7 +82,7 @@ class CaRevoker:
         return request.was_valid
 
     async def revoke_again(self, certificates: Sequence[x509.Certificate]) -> Published:
-        """Revoke many certificates with one rebuild, and return what is then published. The engine may refuse some."""
+        """Revoke many certificates with one rebuild, and return the published CRLs. The engine may refuse some."""
         await together(self._send, [_Request(certificate) for certificate in certificates], at_once=MAX_CONCURRENCY)
         return await self.rebuild_and_publish()
 
@@ -135,11 +135,11 @@ class CaRevoker:
         if stored is None or not stored.revoked:
             try:  # by PEM, which also works for a role with `no_store`, and in a new engine after a restore
                 async with self._sending:
-                    answer = await self._engine.ask("POST", "revoke", {"certificate": to_pem(request.certificate)})
+                    response = await self._engine.ask("POST", "revoke", {"certificate": to_pem(request.certificate)})
             except IssuanceFailed as error:
                 request.error = error
             else:
-                request.was_valid = bool(answer.get("revocation_time"))
+                request.was_valid = bool(response.get("revocation_time"))
                 request.expired = not request.was_valid
         request.sent = True
 

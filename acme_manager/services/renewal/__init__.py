@@ -1,5 +1,5 @@
-"""Renewals: the time of each, and the leader's loop that does them.
+"""Renewal scheduling: when each certificate is due, and the leader's loop that renews it.
 
-Begin with `renewals.py`, the loop. Two pure modules decide for it: `domain/renewal_plan.py` when a certificate is due,
-and `domain/causes.py` how soon a renewal that has failed is tried again (`backoff`).
+Start with the loop in `renewals.py`. Two pure modules make its decisions: `domain/renewal_plan.py` computes when a
+certificate is due, and `domain/causes.py` how soon a failed renewal is retried (`backoff`).
 """

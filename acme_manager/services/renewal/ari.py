@@ -1,4 +1,4 @@
-"""What CAs want renewed: their renewal information (ARI, RFC 9773), asked for when they say, and else their CRLs."""
+"""Finds out which certificates a CA wants renewed: from renewal information (ARI, RFC 9773), or else from its CRL."""
 
 from __future__ import annotations
 
@@ -49,49 +49,53 @@ from acme_manager.util.concurrency import Bell, aside
 
 _log = structlog.get_logger(__name__)
 
-_AT_ONCE = 8  # concurrent requests to one CA
-_PATIENCE = 60.0  # seconds per request
-_NEW = timedelta(minutes=10)  # certificates issued more recently than this are asked about at once
-_RARELY = timedelta(hours=6)  # the longest pause after errors, and how often to check whether a CA supports ARI by now
+_AT_ONCE = 8
+_PATIENCE = 60.0
+_NEW = timedelta(minutes=10)  # younger certificates are polled immediately
+_RARELY = timedelta(hours=6)  # maximum backoff, and interval for rechecking whether a CA supports ARI
 _PAUSES = Pauses(60.0, _RARELY.total_seconds())
 
 
-# windows that a CA moves ahead, and the seconds in which that is about more than one
+# An alert is raised if a CA moves this many renewal windows forward within this period.
 _MANY = 10
 _AT_A_TIME = 3600.0
-_TOLD_FOR = 86400.0  # seconds after the last of them
+_TOLD_FOR = 86400.0  # counted from the last moved window
 
 
 class MovedWindows(msgspec.Struct, frozen=True, kw_only=True):
-    """What a CA has moved ahead: how many, when the latest came, and since when that were many. In Unix seconds."""
+    """Counts the renewal windows that a CA has moved forward. Times are in Unix seconds.
+
+    `latest` has the times of the most recent moves. `many_since` is when the alert threshold was reached, or 0.
+    """
 
     number: int = 0
-    latest: tuple[float, ...] = ()  # at most _MANY
+    latest: tuple[float, ...] = ()  # at most _MOVED_WINDOWS_ALERT_COUNT
     many_since: float = 0.0
 
     def tells(self, now: float) -> bool:
-        """Return whether people should know."""
+        """Return True if the alert threshold was reached and the last move is recent."""
         return bool(self.many_since) and waits(self.latest[-1] + _TOLD_FOR, now, _TOLD_FOR)
 
     def with_one(self, now: float) -> MovedWindows:
-        """Return it with another one."""
+        """Return a copy that counts one more move at `now`. The count restarts if the last move is too old."""
         if self.latest and not waits(self.latest[-1] + _TOLD_FOR, now, _TOLD_FOR):
             return MovedWindows().with_one(now)
         latest = (*self.latest, now)[-_MANY:]
-        many = len(latest) == _MANY and now - latest[0] <= _AT_A_TIME
-        return MovedWindows(number=self.number + 1, latest=latest, many_since=self.many_since or many * now)
+        is_above_threshold = len(latest) == _MANY and now - latest[0] <= _AT_A_TIME
+        many_since = self.many_since or (now if is_above_threshold else 0.0)
+        return MovedWindows(number=self.number + 1, latest=latest, many_since=many_since)
 
 
 def moved_windows(shared: SharedMap) -> Entries[MovedWindows]:
-    """Return what every node knows of moved renewal windows, by issuer."""
+    """Return the shared table of moved renewal windows, by issuer."""
     return Entries(shared, "windows/", MovedWindows)
 
 
 def note_moved(shared: SharedMap, clock: Clock, counter: Counter, issuer: str) -> None:
-    """As the leader, note another window that a CA has moved ahead. Raises NotLeader, NoQuorum."""
+    """As the leader, record that a CA has moved a renewal window forward. Raises NotLeader, NoQuorum."""
     counter.labels(issuer).inc()
-    known = moved_windows(shared)
-    known.put(issuer, (known.get(issuer) or MovedWindows()).with_one(clock.now().timestamp()))
+    entries = moved_windows(shared)
+    entries.put(issuer, (entries.get(issuer) or MovedWindows()).with_one(clock.now().timestamp()))
 
 
 class AriPolling:
@@ -104,12 +108,12 @@ class AriPolling:
         self._store = store
         self._issuers = issuers
         self._clock = clock
-        self._moved = moved  # is called for each window that a CA moves ahead
+        self._moved = moved  # called with the issuer for each window moved forward
         self._began = clock.now()
-        self.asked = AtEachCa(lambda _issuer: _AT_ONCE)  # who waits for an answer, or for their turn
-        self._held: dict[str, datetime] = {}  # certificates that could not be asked about, and when to retry
-        self._silent: dict[str, datetime] = {}  # CAs without ARI support, and when to check them again
-        self._heard: dict[str, datetime] = {}  # CAs that were silent, and when they were found to support ARI
+        self.asked = AtEachCa(lambda _issuer: _AT_ONCE)  # keys that are queued or being fetched
+        self._held: dict[str, datetime] = {}  # by key, after an internal failure
+        self._silent: dict[str, datetime] = {}  # and when to check them again
+        self._heard: dict[str, datetime] = {}  # for CAs that added ARI support later
 
     def begin(self) -> None:
         """Start afresh: this node has become the leader."""
@@ -117,38 +121,39 @@ class AriPolling:
         self.forget_times()
 
     def forget_times(self) -> None:
-        """Determine anew when to ask whom: by another clock than before."""
+        """Discard all poll times, since the clock or the leader has changed."""
         self._began = self._clock.now()
         self._held.clear()
         self._heard.clear()
         self._silent = dict.fromkeys(self._silent, self._began)
 
     def when(self, certificate: Certificate) -> datetime | None:
-        """Return when to ask about a certificate; None if there is no point, or if that is already pending."""
+        """Return when to fetch a certificate's renewal window; None if that is pointless or already pending."""
         key = certificate.id.key
         issuer = certificate.actual_issuer
-        life = life_of(certificate)
-        if key in self.asked or issuer in self._silent or life is None:
+        validity = life_of(certificate)
+        if key in self.asked or issuer in self._silent or validity is None:
             return None
-        began = max(self._began, self._heard.get(issuer, self._began))
+        polling_since = max(self._began, self._heard.get(issuer, self._began))
         state = self._state.renewal(certificate).at(self._clock.now())
         if state.ask_at is not None:
             at = state.ask_at
-        elif certificate.issued_at > milliseconds(began - _NEW):
-            at = began
-        else:  # spread out many certificates that have never been asked about
-            at = began + _RARELY * spread(f"ask {key}")
+        elif certificate.issued_at > milliseconds(polling_since - _NEW):
+            at = polling_since
+        else:  # spread out the certificates that have never been polled
+            at = polling_since + _RARELY * spread(f"ask {key}")
         at = max(at, self._held.get(key, at))
-        return at if at < life.end else None
+        return at if at < validity.end else None
 
     def add(self, certificate: Certificate) -> None:
-        """Ask about a certificate soon."""
+        """Queue a certificate for fetching its renewal window."""
         self.asked.add(certificate.actual_issuer, certificate.id.key)
 
     def start(self, nursery: trio.Nursery, finished: Callable[[str], None]) -> None:
-        """Ask about waiting certificates, within each CA's limit of concurrent requests; call `finished` with each key.
+        """Start the queued polls, within each CA's concurrency limit, and call `on_finished` with each key.
 
-        It is also called for every certificate of a CA that is found to support ARI by now, as they can be asked about.
+        `on_finished` is also called for every certificate of a CA that has added ARI support, so that it gets
+        scheduled.
         """
         now = self._clock.now()
         for issuer, until in tuple(self._silent.items()):
@@ -178,9 +183,9 @@ class AriPolling:
         finished(key)
 
     async def _look_again(self, issuer: str, finished: Callable[[str], None]) -> None:
-        """Check whether a CA supports ARI by now."""
+        """Check whether a CA has added ARI support."""
         try:
-            facts = await self._issuers.facts_of(issuer, _PATIENCE)
+            issuer_info = await self._issuers.facts_of(issuer, _PATIENCE)
         except Exception:  # noqa: BLE001 a bug must not stop the renewals
             _log.exception(
                 "could not determine whether the CA supports renewal information (ARI), will retry. "
@@ -188,7 +193,7 @@ class AriPolling:
                 issuer=issuer,
             )
             return
-        if facts and facts.renewal_info:
+        if issuer_info and issuer_info.renewal_info:
             del self._silent[issuer]
             self._heard[issuer] = self._clock.now()
             async for certificate in self._state.certificates.each():
@@ -197,43 +202,46 @@ class AriPolling:
 
     async def _ask(self, key: str) -> None:
         certificate = self._state.certificates.get(key)
-        if certificate is None or (issuer := certificate.actual_issuer) in self._silent:
+        if certificate is None:
             return
-        leaf = certificate.fingerprint
-        id = self._state.renewal(certificate).ari_id
+        issuer = certificate.actual_issuer
+        if issuer in self._silent:
+            return
+        fingerprint = certificate.fingerprint
+        ari_id = self._state.renewal(certificate).ari_id
         try:
             with trio.fail_after(_PATIENCE) as scope:
                 ca = self._issuers.get(issuer)
                 if not (await ca.facts(scope.deadline)).renewal_info:
                     self._silent[issuer] = self._clock.now() + _RARELY
                     return
-                id = id or await self._id_of(certificate)
-                info = await ca.renewal_info(id, scope.deadline) if id else None
+                ari_id = ari_id or await self._id_of(certificate)
+                info = await ca.renewal_info(ari_id, scope.deadline) if ari_id else None
         except (AcmeManagerError, trio.TooSlowError) as error:
-            known = self._state.renewal(certificate)
-            pause = timedelta(seconds=_PAUSES.after(known.ask_failures)) * (1 + 0.1 * spread(key))
-            said = str(error) or f"no response within {_PATIENCE:g} s"
-            level = logging.DEBUG if known.ask_failures else logging.INFO
+            renewal = self._state.renewal(certificate)
+            delay = timedelta(seconds=_PAUSES.after(renewal.ask_failures)) * (1 + 0.1 * spread(key))
+            reason = str(error) or f"no response within {_PATIENCE:g} s"
+            level = logging.DEBUG if renewal.ask_failures else logging.INFO
             _log.log(
                 level,
                 "the CA's suggested renewal window (ARI) was not fetched; the current renewal date stays. "
                 "The CA will be asked again later",
                 key=key,
                 issuer=issuer,
-                error=said,
-                again_in=pause.total_seconds(),
+                error=reason,
+                again_in=delay.total_seconds(),
             )
-            changes = {"ask_at": self._clock.now() + pause, "ask_failures": known.ask_failures + 1}
-            self._keep(key, leaf, {"ari_id": id, **changes})
+            changes = {"ask_at": self._clock.now() + delay, "ask_failures": renewal.ask_failures + 1}
+            self._keep(key, fingerprint, {"ari_id": ari_id, **changes})
             return
         if info is not None:
-            self._learn(key, leaf, id, info, issuer)
+            self._learn(key, fingerprint, ari_id, info, issuer)
         else:
             ask_at = self._clock.now() + 4 * _RARELY * (1 + 0.1 * spread(key))
-            self._keep(key, leaf, {"ari_id": id, "ask_at": ask_at, "ari": None})
+            self._keep(key, fingerprint, {"ari_id": ari_id, "ask_at": ask_at, "ari": None})
 
     async def _id_of(self, certificate: Certificate) -> str:
-        """Return a certificate's identifier; empty if it has none, or has just been replaced. Raises IssuanceFailed."""
+        """Return a certificate's ARI identifier; empty if it has none or was just replaced. Raises IssuanceFailed."""
         stored, _ = await self._store.read_version(certificate.id)
         if stored is None or stored.certificate.fingerprint != certificate.fingerprint:
             return ""
@@ -244,9 +252,9 @@ class AriPolling:
 
     def _learn(self, key: str, leaf: str, id: str, info: RenewalInfo, issuer: str) -> None:
         ari = Suggestion(start=info.start, end=info.end, explanation=info.explanation)
-        known = self._state.renewals.get(key)
-        before = known.of(leaf).ari if known else None
-        if before is not None and before != ari:
+        renewal = self._state.renewals.get(key)
+        previous = renewal.of(leaf).ari if renewal else None
+        if previous is not None and previous != ari:
             _log.info(
                 "the CA changed its suggested renewal window (ARI). No action is needed",
                 key=key,
@@ -254,7 +262,7 @@ class AriPolling:
                 end=ari.end,
                 explanation=ari.explanation,
             )
-        if before is not None and ari.end < before.start:
+        if previous is not None and ari.end < previous.start:
             self._moved(issuer)
         wait = timedelta(seconds=info.ask_again) * (1 + 0.1 * spread(f"{key} {leaf}"))
         self._keep(key, leaf, {"ari_id": id, "ari": ari, "ask_at": self._clock.now() + wait, "ask_failures": 0})
@@ -264,23 +272,26 @@ class AriPolling:
         if certificate is None or certificate.fingerprint != leaf:
             return  # replaced in the meantime
         now = self._clock.now()
-        known: RenewalState = self._state.renewal(certificate).at(now)
-        self._state.publish_renewal(key, replace(known, noted_at=now, **changes))
+        renewal: RenewalState = self._state.renewal(certificate).at(now)
+        self._state.publish_renewal(key, replace(renewal, noted_at=now, **changes))
 
 
 _DAY = 86400.0
 _EARLY_CHECK_PAUSES_SECONDS = (15.0, 45.0, 240.0)  # after a restore, the CRL takes a while to return
-_SETTLE = 3600.0  # seconds; a new leader has more urgent things to do first
-_SMALL = 100_000  # bytes of a CRL, which takes a few milliseconds
-_GOOD, _REVOKED, _UNKNOWN = _RESULTS = "good", "revoked", "unknown"
+_SETTLE = 3600.0  # a new leader has more urgent work to do first
+_SMALL = 100_000  # parsed in a few milliseconds; larger CRLs go to a thread
+_GOOD = "good"
+_REVOKED = "revoked"
+_UNKNOWN = "unknown"
+_RESULTS = (_GOOD, _REVOKED, _UNKNOWN)
 
 Fetch = Callable[[str, IssuerConfig, Mapping[str, str]], Awaitable[bytes]]
 
 
 class _Source(msgspec.Struct, frozen=True):
-    """Where certificates of an issuer say that their CRL is, and the public key that has signed them and it.
+    """The CRL URLs named in an issuer's certificates, and the public key that signs both the certificates and the CRL.
 
-    Those of a CA of the house need not say it.
+    Certificates of a private CA may have no URL.
     """
 
     issuer: str
@@ -290,9 +301,9 @@ class _Source(msgspec.Struct, frozen=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CrlWorker:
-    """Looks once a day into the CRLs of CAs without renewal information. What is revoked there is renewed.
+    """Checks the CRLs of CAs without ARI once a day, and schedules the renewal of revoked certificates.
 
-    A CRL that can't be fetched, or has expired, says nothing: the next day, there may be another.
+    A CRL that can't be fetched or has expired is ignored until the next day.
     """
 
     base: Base
@@ -304,15 +315,15 @@ class CrlWorker:
 
     @staticmethod
     def counter(registry: CollectorRegistry) -> Counter:
-        """Create the metric for `results`."""
-        told = (
+        """Create the metric for `result_counter`."""
+        help_text = (
             "Revocation checks against the CRL of CAs without renewal information (ARI), by result: good, revoked "
             "or unknown"
         )
-        return Counter(f"{PREFIX}_crl_lookups", told, ["issuer", "result"], registry=registry)
+        return Counter(f"{PREFIX}_crl_lookups", help_text, ["issuer", "result"], registry=registry)
 
     async def __call__(self) -> None:
-        """Look at intervals. Never returns."""
+        """Check the CRLs at intervals. Never returns."""
         from_zero(self.results, self.base.issuers.names(), _RESULTS)
         with trio.move_on_after(_SETTLE):
             await self._wait_until_needed()
@@ -320,8 +331,8 @@ class CrlWorker:
 
     async def _wait_until_needed(self) -> None:
         """Return once a check is requested, or a private CA has revoked a current certificate, as after a restore."""
-        for pause in _EARLY_CHECK_PAUSES_SECONDS:
-            with trio.move_on_after(pause):
+        for delay in _EARLY_CHECK_PAUSES_SECONDS:
+            with trio.move_on_after(delay):
                 await self.check_now.wait()
                 return
             if await self._private_crl_lists_current_certificate():
@@ -333,7 +344,8 @@ class CrlWorker:
         serials: dict[str, set[str]] = {}
         for name in filter(self.base.issuers.is_private_ca, self.base.issuers.names()):
             with suppress(AcmeManagerError, ValueError):  # the issuer's health check reports that
-                if trust := await self.base.issuers.get(name).trust():
+                trust = await self.base.issuers.get(name).trust()
+                if trust:
                     serials[name] = await aside(len(trust.revoked) > _SMALL, _serials_in, trust.revoked)
         if any(serials.values()):
             async for certificate in self.base.state.certificates.each():
@@ -346,35 +358,50 @@ class CrlWorker:
         """Fetch each CRL once, and look up all its certificates. Raises StorageUnavailable, StorageDenied."""
         counts = dict.fromkeys(_RESULTS, 0)
         for source, certificates in (await self._sources()).items():
-            found = await self._revoked_in(source, certificates)
-            for serial, one in certificates.items():
-                result = _UNKNOWN if found is None else _REVOKED if serial in found else _GOOD
+            revocations = await self._revoked_in(source, certificates)
+            for serial, certificate in certificates.items():
+                if revocations is None:
+                    result = _UNKNOWN
+                elif serial in revocations:
+                    result = _REVOKED
+                else:
+                    result = _GOOD
                 self.results.labels(source.issuer, result).inc()
                 counts[result] += 1
-                if found and serial in found:
-                    await self._mark(one, found[serial])
+                if revocations and serial in revocations:
+                    await self._mark(certificate, revocations[serial])
         return counts
 
     async def _sources(self) -> Mapping[_Source, Mapping[int, Certificate]]:
-        """Return where to look, and for which certificates, by serial number."""
-        wanted = [one async for one in self.base.state.certificates.each() if self._may_be_revoked(one)]
-        silent = {name for name in {one.actual_issuer for one in wanted} if await self.base.issuers.is_silent(name)}
-        house = {name for name, one in self.base.context.settings.issuers.items() if one.type == VAULT_PKI}
-        found = defaultdict[_Source, dict[int, Certificate]](dict)
-        for one in wanted:
-            if one.actual_issuer in silent:
-                stored, _ = await self.store.read_version(one.id)
+        """Return the certificates to check, by CRL source and serial number."""
+        candidates = [
+            certificate
+            async for certificate in self.base.state.certificates.each()
+            if self._may_be_revoked(certificate)
+        ]
+        issuers_without_ari = {
+            name
+            for name in {certificate.actual_issuer for certificate in candidates}
+            if await self.base.issuers.is_silent(name)
+        }
+        private_issuers = {
+            name for name, config in self.base.context.settings.issuers.items() if config.type == VAULT_PKI
+        }
+        by_source = defaultdict[_Source, dict[int, Certificate]](dict)
+        for certificate in candidates:
+            if certificate.actual_issuer in issuers_without_ari:
+                stored, _ = await self.store.read_version(certificate.id)
                 for source, serial in _sources_of(stored) if stored else ():
-                    if source.urls or source.issuer in house:
-                        found[source][serial] = one
-        return found
+                    if source.urls or source.issuer in private_issuers:
+                        by_source[source][serial] = certificate
+        return by_source
 
     def _may_be_revoked(self, one: Certificate) -> bool:
-        """Return whether its CA may have revoked it without a word. What we have revoked is gone by then, or marked."""
-        life = life_of(one)
+        """Return True if the CA may have revoked a certificate unnoticed. Our own revocations are deleted or marked."""
+        validity = life_of(one)
         now = self.base.clock.now()
-        said = self.base.state.renewal(one).ari
-        return not one.revoked_at and life is not None and life.end > now and said is None
+        suggestion = self.base.state.renewal(one).ari
+        return not one.revoked_at and validity is not None and validity.end > now and suggestion is None
 
     async def _revoked_in(self, source: _Source, serials: Collection[int]) -> Mapping[int, Revocation] | None:
         """Return which of these certificates were revoked; None if no CRL can be read."""
@@ -383,9 +410,10 @@ class CrlWorker:
             return None
         for url in source.urls or ("",):
             try:
-                crl = await (
-                    self.fetch(url, config, self.base.context.settings.environ) if url else self._list_of(source)
-                )
+                if url:
+                    crl = await self.fetch(url, config, self.base.context.settings.environ)
+                else:
+                    crl = await self._list_of(source)
                 return await aside(len(crl) > _SMALL, revoked_in, crl, source.key, serials, self.base.clock.now())
             except (AcmeManagerError, ValueError) as error:
                 _log.warning(
@@ -398,39 +426,41 @@ class CrlWorker:
         return None
 
     async def _list_of(self, source: _Source) -> bytes:
-        """Return the CRL of a CA of the house. Raises ValueError if it has none, and as `Issuer.trust`."""
+        """Return the CRL (DER) of a private CA. Raises ValueError if it has none, and the errors of `Issuer.trust`."""
         trust = await self.base.issuers.get(source.issuer).trust()
         key = cast("Any", load_der_public_key(source.key))
-        for one in REVOKED.findall(trust.revoked) if trust else ():
-            if (crl := x509.load_pem_x509_crl(one.encode())).is_signature_valid(key):
+        pems = REVOKED.findall(trust.revoked) if trust else ()
+        for pem in pems:
+            crl = x509.load_pem_x509_crl(pem.encode())
+            if crl.is_signature_valid(key):
                 return crl.public_bytes(Encoding.DER)
         raise ValueError("the private CA has no CRL")
 
     async def _mark(self, revoked: Certificate, how: Revocation) -> None:
-        """Have a certificate renewed, unless that has happened meanwhile: with another key if others know this one.
+        """Schedule the renewal of a revoked certificate, unless it was renewed meanwhile. A leaked key is not reused.
 
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum, OutcomeUnknown.
         """
         stored, _ = await self.store.read_version(revoked.id)
-        present = self.base.state.certificates.get(revoked.key)
-        if stored is None or present is None or present.fingerprint != revoked.fingerprint:
+        current = self.base.state.certificates.get(revoked.key)
+        if stored is None or current is None or current.fingerprint != revoked.fingerprint:
             return
         issuer = revoked.actual_issuer
-        at = how.at
+        revoked_at = how.at
         _log.warning(
             "certificate revoked by its CA, scheduling a replacement. Act only if leaked=true: the private key is "
             "then compromised, so also replace other certificates that use that key",
             key=revoked.key,
             issuer=issuer,
-            revoked=at,
+            revoked=revoked_at,
             leaked=how.leaked,
         )
         if how.leaked:
             self.revoked.note_leaked(stored)
-        said = Suggestion(start=at, end=at + timedelta(seconds=1), revoked=True)
-        self.base.state.publish_renewal(revoked.key, replace(self.base.state.renewal(present), ari=said))
-        if self.base.issuers.is_private_ca(issuer) and present.csr and not present.acme_account:
-            require_new_key(self.base, present, "the private CA has revoked the certificate")
+        suggestion = Suggestion(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
+        self.base.state.publish_renewal(revoked.key, replace(self.base.state.renewal(current), ari=suggestion))
+        if self.base.issuers.is_private_ca(issuer) and current.csr and not current.acme_account:
+            require_new_key(self.base, current, "the private CA has revoked the certificate")
 
 
 def _serials_in(crls: str) -> set[str]:
@@ -438,12 +468,12 @@ def _serials_in(crls: str) -> set[str]:
 
 
 def _sources_of(stored: StoredCertificate) -> Iterator[tuple[_Source, int]]:
-    """Yield where to look for a certificate, and its serial number: nothing if it has no chain."""
+    """Yield a certificate's CRL source and serial number; nothing if it has no chain."""
     try:
         leaf, *chain = x509.load_pem_x509_certificates(f"{stored.cert}\n{stored.ca_issuer}".encode())
         urls = tuple(url for url in describe_chain(stored.cert)[0].crl_urls if url.lower().startswith("http"))
-    except ValueError:  # edited by hand
+    except ValueError:  # edited manually
         return
-    keys = [spki(one) for one in chain if one.subject == leaf.issuer]
-    if keys:
-        yield _Source(stored.certificate.actual_issuer, urls, keys[0]), leaf.serial_number
+    issuer_keys = [spki(ca_certificate) for ca_certificate in chain if ca_certificate.subject == leaf.issuer]
+    if issuer_keys:
+        yield _Source(stored.certificate.actual_issuer, urls, issuer_keys[0]), leaf.serial_number

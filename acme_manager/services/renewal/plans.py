@@ -28,7 +28,7 @@ _KEPT = timedelta(hours=1)
 
 
 class _Basis(msgspec.Struct, frozen=True, eq=False):
-    """What the plans of all certificates depend on."""
+    """The inputs that the plans of all certificates depend on."""
 
     config: Config
     policy: Policy
@@ -36,24 +36,24 @@ class _Basis(msgspec.Struct, frozen=True, eq=False):
 
 
 class _Line(msgspec.Struct, kw_only=True, eq=False, gc=False):
-    """A certificate's record and its `renewal` member as JSON, and what they were made from."""
+    """A certificate's record and its `renewal` member as JSON, with the inputs from which they were computed."""
 
     certificate: Certificate
     state: RenewalState
     basis: _Basis
     configured: bool
     demands: Demands
-    until: datetime | None  # from then on, the plan depends on the time; None: it never does
+    until: datetime | None  # afterwards the plan depends on the time; None: it never does
     record: bytes
     renewal: bytes
 
     def still(self, certificate: Certificate, state: RenewalState, now: datetime) -> bool:
-        """Return whether it was made from these, and whatever the time."""
+        """Return True if the entry was computed from these objects and has not expired."""
         return self.certificate is certificate and self.state is state and (self.until is None or now < self.until)
 
 
 class Plans:
-    """Plans are made when they are needed. Lists need thousands at once: those are cached as JSON."""
+    """Computes renewal plans on demand. Listings need thousands at once, so these are cached as JSON."""
 
     def __init__(self, state: State, settings: Settings, clock: Clock) -> None:
         self._state = state
@@ -61,7 +61,7 @@ class Plans:
         self._clock = clock
         self._basis: _Basis | None = None
         self._lines: dict[str, _Line] = {}  # by the certificate's key
-        self._listed_at: datetime | None = None  # None: there are no lines
+        self._listed_at: datetime | None = None  # None: the cache is empty
 
     @property
     def policy(self) -> Policy:
@@ -71,32 +71,32 @@ class Plans:
     def _current(self) -> _Basis:
         config = self._settings.config
         operations = self._state.open_operations
-        basis = self._basis
-        if basis is None or basis.config is not config or basis.operations is not operations:
-            if basis is not None and basis.config.common is config.common:
-                policy = basis.policy
+        inputs = self._basis
+        if inputs is None or inputs.config is not config or inputs.operations is not operations:
+            if inputs is not None and inputs.config.common is config.common:
+                policy = inputs.policy
             else:
                 common = config.common
                 calendar = parse_calendar(common.renewal_windows, common.renewal_freezes, common.renewal_timezone)
                 policy = Policy(window=common.cert_days_renewal, calendar=calendar)
-            basis = self._basis = _Basis(config, policy, operations)
-        return basis
+            inputs = self._basis = _Basis(config, policy, operations)
+        return inputs
 
     def plan(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
-        """Return when to renew a certificate; None if its record has no expiry date or an operation holds it back."""
+        """Return when to renew a certificate; None if it has no expiry date or a bulk operation holds it back."""
         return self._plan(certificate, self._state.demands_on(certificate), now)
 
     def _plan(self, certificate: Certificate, demands: Demands, now: datetime) -> RenewalPlan | None:
         state = self._state.renewal(certificate)
         policy = self.policy
         if demands.forced:
-            turn = from_milliseconds(demands.turn) if demands.turn else None
-            state = replace(state, forced=demands.forced, forced_at=turn)
+            forced_at = from_milliseconds(demands.turn) if demands.turn else None
+            state = replace(state, forced=demands.forced, forced_at=forced_at)
             policy = policy if demands.calm else Policy(window=policy.window)
         return None if demands.held else plan(certificate, state, policy, now)
 
     def readable_plan(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
-        """Return the same; None also if a record of another program has dates close to the limits of datetime."""
+        """Like `plan_renewal`, but also return None if another program's record has dates near the datetime limits."""
         try:
             return self.plan(certificate, now)
         except (OverflowError, ValueError):
@@ -104,66 +104,75 @@ class Plans:
 
     def describe(self, certificate: Certificate) -> Mapping[str, Any]:
         """Return the `renewal` member of a certificate's metadata."""
-        demands = self._state.demands_on(certificate)
-        planned = self._plan(certificate, demands, self._clock.now())
+        requirements = self._state.demands_on(certificate)
+        planned = self._plan(certificate, requirements, self._clock.now())
         return _describe(
             certificate,
             self._state.renewal(certificate),
-            demands,
+            requirements,
             planned,
-            configured=self.has_issuer(certificate, demands),
+            configured=self.has_issuer(certificate, requirements),
         )
 
     def lines(
         self, certificates: Iterable[Certificate], marks: Callable[[Certificate], Mapping[str, Any]]
     ) -> Iterator[Line]:
-        """Yield each metadata record as JSON, with `marks` and `renewal`. Each is encoded once, when it changes."""
+        """Yield each metadata record as JSON, with its warnings and `renewal`.
+
+        Each is re-encoded only if it changes.
+        """
         now = self._clock.now()
-        basis = self._current()
+        inputs = self._current()
         self._listed_at = now
         for certificate in certificates:
-            line = self._line(certificate, now, basis)
-            marked = marks(certificate)
-            record = memoryview(line.record)[:-1]
-            yield (record, b"," + encode(marked)[1:-1], line.renewal) if marked else (record, line.renewal)
+            entry = self._line(certificate, now, inputs)
+            warnings = marks(certificate)
+            record = memoryview(entry.record)[:-1]
+            yield (record, b"," + encode(warnings)[1:-1], entry.renewal) if warnings else (record, entry.renewal)
 
     async def forget_lines(self) -> None:
-        """Free the memory of the lines of lists if nobody has asked for one in a while."""
+        """Free the cached list entries if no listing was requested for a while."""
         if self._listed_at is None or abs(self._clock.now() - self._listed_at) < _KEPT:
             return
-        self._listed_at, lines, self._lines = None, list(self._lines.values()), {}
-        await let_go(lines)
+        entries = list(self._lines.values())
+        self._listed_at = None
+        self._lines = {}
+        await let_go(entries)
 
     def _line(self, certificate: Certificate, now: datetime, basis: _Basis) -> _Line:
         key = certificate.key
         state = self._state.renewals.get(key) or NOTHING_KNOWN
-        line = self._lines.get(key)
-        if line is not None and not line.still(certificate, state, now):
-            line = None
-        if line is not None and line.basis is basis:
-            return line
-        demands = self._state.demands_on(certificate)
-        configured = self.has_issuer(certificate, demands)
-        if line is None or (line.basis.policy, line.configured, line.demands) != (basis.policy, configured, demands):
+        entry = self._lines.get(key)
+        if entry is not None and not entry.still(certificate, state, now):
+            entry = None
+        if entry is not None and entry.basis is basis:
+            return entry
+        requirements = self._state.demands_on(certificate)
+        configured = self.has_issuer(certificate, requirements)
+        if entry is None or (entry.basis.policy, entry.configured, entry.demands) != (
+            basis.policy,
+            configured,
+            requirements,
+        ):
             if len(self._lines) > 2 * len(self._state.certificates) + _SLACK:
                 self._lines.clear()  # most of these certificates are gone
-            planned = self._plan(certificate, demands, now)
+            planned = self._plan(certificate, requirements, now)
             described = _describe(
-                certificate, state.of(certificate.fingerprint), demands, planned, configured=configured
+                certificate, state.of(certificate.fingerprint), requirements, planned, configured=configured
             )
-            steady = planned is None or (basis.policy.calendar.empty and planned.code != "forced")
-            line = self._lines[intern(key)] = _Line(
+            is_time_independent = planned is None or (basis.policy.calendar.empty and planned.code != "forced")
+            entry = self._lines[intern(key)] = _Line(
                 certificate=certificate,
                 state=state,
                 basis=basis,
                 configured=configured,
-                demands=demands,
-                until=None if planned is None or steady else planned.due,
+                demands=requirements,
+                until=None if planned is None or is_time_independent else planned.due,
                 record=self._state.encoded(certificate),
                 renewal=b"," + encode({"renewal": described})[1:],
             )
-        line.basis = basis
-        return line
+        entry.basis = basis
+        return entry
 
     def has_issuer(self, certificate: Certificate, demands: Demands) -> bool:
         """Return whether a renewal has an issuer: an ACME client chooses one each time."""
@@ -187,11 +196,11 @@ def _describe(
         view |= {"due": rfc3339(planned.due), "code": planned.code, "reason": planned.reason}
         view["window"] = {"start": rfc3339(planned.start), "end": rfc3339(planned.end)}
     if not configured:
-        why = (
+        reason = (
             f"issuer '{certificate.next_issuer}' is not configured, so the certificate is not renewed: add the "
             "issuer to config.yml, or change the certificate's issuer"
         )
-        view |= {"code": "no_issuer", "reason": why}
+        view |= {"code": "no_issuer", "reason": reason}
     if demands.new_key or (certificate.csr and (certificate.revoked_at or state.cause == REFUSED_KEY)):
         view["new_key_wanted"] = True
     if state.ari is not None and not state.ari.revoked:

@@ -1,7 +1,7 @@
-"""The timely renewal of every certificate: the leader's loop, from finding what is due to handling the result.
+"""The leader's renewal loop: finds the certificates that are due, renews them, and records the results.
 
-It sleeps until the next certificate needs attention. What is due waits in its CA's queue, most urgent first, and starts
-within the CA's slots and rate limits, so that a slow or rate-limited CA holds up no other.
+The loop sleeps until the next certificate needs attention. Due certificates wait in the queue of their CA, most urgent
+first, and start within the CA's slots and rate limits, so that a slow or rate-limited CA delays no other.
 """
 
 from __future__ import annotations
@@ -46,26 +46,26 @@ from acme_manager.util.concurrency import Bell, Gently, background
 
 _log = structlog.get_logger(__name__)
 
-_BATCH = 50  # certificates to check before other tasks get a turn
+_BATCH = 50  # processed before yielding to other tasks
 _SOON = timedelta(minutes=1)
 _AT_LEAST = timedelta(hours=1)  # between two renewals of a certificate
-_MANY = 9  # failures, after which the back-off stops growing
-_URGENT = 0.1  # of the lifetime is left: renewals may now use the orders reserved for people
+_MANY = 9  # after so many failures, the backoff stops growing
+_URGENT = 0.1  # with so little left, renewals may use the orders reserved for users
 
 
 class RenewalMetrics:
-    """Counted by the leader; on all other nodes the gauges are zero."""
+    """The metrics of renewals. The leader counts them; on all other nodes the gauges are zero."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         gauge = partial(Gauge, registry=registry)
         counter = partial(Counter, registry=registry)
         self.due = gauge(f"{PREFIX}_renewals_due", "Certificates whose renewal is due or in progress")
-        told = "Due certificates that are waiting for a rate limit of their CA"
-        self.deferred = gauge(f"{PREFIX}_renewals_deferred", told, ["issuer"])
+        help_text = "Due certificates that are waiting for a rate limit of their CA"
+        self.deferred = gauge(f"{PREFIX}_renewals_deferred", help_text, ["issuer"])
         self.renewals = counter(f"{PREFIX}_renewals", "Successful renewals", ["issuer"])
         self.failures = counter(f"{PREFIX}_renewal_failures", "Failed renewals, by cause", ["issuer", "cause"])
-        told = "Times that a CA moved a certificate's suggested renewal window (ARI) to an earlier time"
-        self.moved = counter(f"{PREFIX}_renewal_windows_moved", told, ["issuer"])
+        help_text = "Times that a CA moved a certificate's suggested renewal window (ARI) to an earlier time"
+        self.moved = counter(f"{PREFIX}_renewal_windows_moved", help_text, ["issuer"])
         self._causes = Tally[str]()
         self._renewed = 0
 
@@ -80,16 +80,16 @@ class RenewalMetrics:
         self._causes[cause.name] += 1
 
     def summarize(self, *, certificates: int, due: int, deferred: int) -> None:
-        """Log what has happened since the last summary, if anything has, with the failures by cause."""
+        """Log the renewals and the failures by cause since the last summary, if there was any activity."""
         if self._renewed or self._causes or due:
             causes = {f"failed_{name}": count for name, count in sorted(self._causes.items())}
-            facts = {"renewed": self._renewed, "failed": self._causes.total(), **causes}
+            totals = {"renewed": self._renewed, "failed": self._causes.total(), **causes}
             _log.info(
                 "renewal summary",
                 certificates=certificates,
                 due=due,
                 deferred=deferred,
-                **facts,
+                **totals,
             )
         self._causes.clear()
         self._renewed = 0
@@ -107,20 +107,20 @@ class Renewals:
     _settings: Settings
     _clock: Clock
     _metrics: RenewalMetrics
-    _interval: float  # seconds: the longest time between two runs
-    bell: Bell = attrs.field(factory=Bell, init=False)  # rings when it is time for a run, or the clock was set
+    _interval: float  # maximum seconds between two runs
+    bell: Bell = attrs.field(factory=Bell, init=False)  # signalled when a run is due, or the clock was set
     _agenda: Agenda = attrs.field(factory=Agenda, init=False)
     _queues: dict[str, IssuerQueue] = attrs.field(factory=dict, init=False)  # by issuer
     _slots_in_use: Tally[str] = attrs.field(factory=Tally, init=False)  # by issuer; slow orders have none
     _under_way: set[str] = attrs.field(factory=set, init=False)
-    _held: dict[str, datetime] = attrs.field(factory=dict, init=False)  # earliest retry, after a conflict
+    _held: dict[str, datetime] = attrs.field(factory=dict, init=False)  # set after a conflict
     _touched: Backlog = attrs.field(factory=Backlog, init=False)
     _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
     _alarm: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
-    _policy: Policy | None = attrs.field(default=None, init=False)  # of the agenda; None: plan everything again
+    _policy: Policy | None = attrs.field(default=None, init=False)  # None: reschedule everything
     _summarized: datetime = attrs.field(init=False)
     _steps: ClockSteps = attrs.field(factory=ClockSteps, init=False)
-    _forgotten: int = attrs.field(default=0, init=False)  # certificates whose failures are not known any more
+    _forgotten: int = attrs.field(default=0, init=False)  # future-dated, since the last run
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
@@ -145,9 +145,9 @@ class Renewals:
                     self._metrics.deferred.clear()
 
     async def run_once(self) -> Mapping[str, int]:
-        """Check what needs it, start what is due and within the rate limits, and have the bell ring for the next run.
+        """Check the certificates that need it, start the due renewals within the rate limits, and set the timer.
 
-        Returns figures for people: how many certificates exist, were checked, are being renewed, wait for rate limits.
+        Return statistics: how many certificates exist, were checked, are being renewed, and wait for rate limits.
         """
         assert self._nursery is not None, "open() owns what is under way"
         now = self._clock.now()
@@ -166,7 +166,7 @@ class Renewals:
             )
             self._forgotten = 0
         due = [key async for key in Gently(self._agenda.pop_due(now.timestamp()))]
-        looked_at = await _in_batches(due, self._look)
+        checked_count = await _in_batches(due, self._look)
         for issuer in tuple(self._queues):
             await self._start(issuer, self._nursery)
         self._ari.start(self._nursery, self._touch)
@@ -176,7 +176,7 @@ class Renewals:
         self._nursery.start_soon(self._ring_later, self._alarm)
         return {
             "certificates": len(self._state.certificates),
-            "checked": looked_at,
+            "checked": checked_count,
             "in progress": len(self._under_way),
             "waiting for rate limits": waiting,
         }
@@ -187,28 +187,30 @@ class Renewals:
         return self._nursery is not None
 
     def ask(self, certificates: Iterable[Certificate]) -> None:
-        """Ask the CAs for these certificates' renewal windows soon, no matter when they were last asked."""
+        """Fetch the renewal windows of these certificates soon, regardless of when they were last fetched."""
         for certificate in certificates:
             self._ari.add(certificate)
         self.bell.ring()
 
     def asks(self, key: str) -> bool:
-        """Return whether a CA is being asked about a certificate, or will be soon."""
+        """Return True if a certificate's renewal window is being fetched, or is queued for that."""
         return key in self._ari.asked
 
     def _forget_times(self) -> None:
-        """Plan everything again, by the time that it is now."""
+        """Discard the schedule, so that the next run plans everything again from the current time."""
         self._queues.clear()
         self._held.clear()
-        self._agenda, self._policy, self._summarized = Agenda(), None, self._clock.now()
+        self._agenda = Agenda()
+        self._policy = None
+        self._summarized = self._clock.now()
 
     def _replan(self, _operation: str) -> None:
-        """Plan everything again, since operations have changed."""
+        """Plan everything again, since a bulk operation has changed."""
         self._policy = None
         self.bell.ring()
 
     def _changed(self, key: str) -> None:
-        if key not in self._under_way:  # else its renewal is about to change it again, and touches it at the end
+        if key not in self._under_way:  # otherwise its renewal reschedules it when it ends
             self._touch(key)
 
     def _touch(self, key: str) -> None:
@@ -216,38 +218,41 @@ class Renewals:
         self.bell.ring()
 
     async def _ring_later(self, alarm: trio.CancelScope) -> None:
-        """Ring when the next certificate needs attention."""
+        """Wake the loop when the next certificate needs attention."""
         times = [self._agenda.next(), *(self._next_of(issuer) for issuer in self._queues)]
-        first = min((at for at in times if at is not None), default=None)
-        if first is not None:
+        earliest = min((at for at in times if at is not None), default=None)
+        if earliest is not None:
             with alarm:
-                await trio.sleep(max(0.0, first - self._clock.now().timestamp()))
+                await trio.sleep(max(0.0, earliest - self._clock.now().timestamp()))
                 self.bell.ring()
 
     def _next_of(self, issuer: str) -> float | None:
-        """Return when this CA's queue can go on; None if all its slots are in use, as the end of an order wakes us."""
+        """Return when a CA's queue can proceed; None if all its slots are in use, as a finished order wakes the loop."""
         return self._queues[issuer].next() if self._has_slot(issuer) else None
 
     def _schedule(self, key: str) -> None:
-        """Put a certificate on the agenda for when it next needs attention."""
+        """Schedule a certificate for the time at which it next needs attention."""
         certificate = self._state.certificates.get(key)
         now = self._clock.now()
         if certificate is None:
             self._agenda.remove(key)
             self._held.pop(key, None)
             return
-        known = self._state.renewal(certificate)
-        if known.retry_at is not None and (right := known.at(now)) is not known:
-            self._publish(key, right)
-            self._forgotten += 1
+        renewal = self._state.renewal(certificate)
+        if renewal.retry_at is not None:
+            corrected = renewal.at(now)
+            if corrected is not renewal:
+                self._publish(key, corrected)
+                self._forgotten += 1
         times: list[datetime] = []
         if self._issuer(certificate) not in self._settings.issuers:
             times.append(now + timedelta(seconds=self._interval))  # it may be configured by then
         else:
-            asked_at = self._ari.when(certificate)
-            if asked_at is not None:
-                times.append(asked_at)
-            if (planned := self._planned(certificate, now)) is not None:
+            ari_poll_at = self._ari.when(certificate)
+            if ari_poll_at is not None:
+                times.append(ari_poll_at)
+            planned = self._planned(certificate, now)
+            if planned is not None:
                 times.append(max(planned.due, self._held.get(key, planned.due)))
         if times:
             self._agenda.put(key, min(times).timestamp())
@@ -259,7 +264,7 @@ class Renewals:
         return self._state.demands_on(certificate).move_to or certificate.next_issuer
 
     def _planned(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
-        """Return a certificate's plan; None if an ACME client renews it, or we are about to."""
+        """Return a certificate's plan; None if an ACME client renews it, or if it is already queued or in progress."""
         key = certificate.id.key
         queue = self._queues.get(self._issuer(certificate))
         if certificate.acme_account or key in self._under_way or (queue is not None and key in queue):
@@ -267,12 +272,13 @@ class Renewals:
         return self._plans.plan(certificate, now)
 
     def _look(self, key: str) -> None:
-        """Do what is due for a certificate: ask its CA for the renewal window, or queue its renewal."""
+        """Fetch a certificate's renewal window or queue its renewal, whichever is due, and reschedule it."""
         certificate = self._state.certificates.get(key)
         now = self._clock.now()
-        if certificate is not None and (issuer := self._issuer(certificate)) in self._settings.issuers:
-            asked_at = self._ari.when(certificate)
-            if asked_at is not None and asked_at <= now:
+        issuer = None if certificate is None else self._issuer(certificate)
+        if certificate is not None and issuer is not None and issuer in self._settings.issuers:
+            ari_poll_at = self._ari.when(certificate)
+            if ari_poll_at is not None and ari_poll_at <= now:
                 self._ari.add(certificate)
             planned = self._planned(certificate, now)
             if planned is not None and planned.due <= now and self._held.get(key, now) <= now:
@@ -284,16 +290,21 @@ class Renewals:
         return issuer not in self._settings.issuers or self._slots_in_use[issuer] < self._certificates.at_once(issuer)
 
     async def _start(self, issuer: str, nursery: trio.Nursery) -> None:
-        """Start what is due at one CA, as far as its limits allow."""
+        """Start the due renewals of one CA, as far as its limits allow."""
         queue = self._queues[issuer]
-        looked = 0
-        while self._has_slot(issuer) and (first := queue.pop(self._clock.now().timestamp())) is not None:
-            key = first[1]
+        processed = 0
+        while self._has_slot(issuer):
+            entry = queue.pop(self._clock.now().timestamp())
+            if entry is None:
+                break
+            key = entry[1]
             certificate = self._state.certificates.get(key)
             now = self._clock.now()
             planned = None if certificate is None else self._planned(certificate, now)
-            gone = certificate is None or self._issuer(certificate) != issuer or issuer not in self._settings.issuers
-            if certificate is None or gone or planned is None or planned.due > now:
+            is_obsolete = (
+                certificate is None or self._issuer(certificate) != issuer or issuer not in self._settings.issuers
+            )
+            if certificate is None or is_obsolete or planned is None or planned.due > now:
                 self._schedule(key)  # it has been renewed, updated or removed since
                 continue
             try:
@@ -309,8 +320,8 @@ class Renewals:
                 self._under_way.add(key)
                 self._slots_in_use[issuer] += 1
                 nursery.start_soon(self._renew, issuer, certificate, planned)
-            looked += 1
-            if looked % _BATCH == 0:
+            processed += 1
+            if processed % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
         if not len(queue):
             del self._queues[issuer]
@@ -318,28 +329,32 @@ class Renewals:
     def _hold_back(self, certificate: Certificate, limit: str, seconds: float, now: datetime) -> None:
         """Wait for a rate limit, but only until the renewal is urgent: from then on a fallback issuer may be used."""
         key = certificate.id.key
-        life = life_of(certificate)
-        if life is not None:
-            left = (life.end - now).total_seconds()
-            length = life.length.total_seconds()
+        validity = life_of(certificate)
+        if validity is not None:
+            remaining = (validity.end - now).total_seconds()
+            lifetime = validity.length.total_seconds()
             # If no fallback issuer has worked, retry soon, even if the limit of its own CA lasts for days.
-            soon = left - length * _URGENT if left > length * _URGENT else backoff(_MANY, left, None, key, length)
-            seconds = min(seconds, soon)
+            if remaining > lifetime * _URGENT:
+                max_delay = remaining - lifetime * _URGENT
+            else:
+                max_delay = backoff(_MANY, remaining, None, key, lifetime)
+            seconds = min(seconds, max_delay)
         queue = self._queues.setdefault(self._issuer(certificate), IssuerQueue())
         queue.hold_back(key, _urgency(certificate), limit, now.timestamp() + seconds)
 
     def _room(self, certificate: Certificate, now: datetime) -> tuple[float, str]:
-        life = life_of(certificate)
+        """Return how many seconds a renewal has to wait for a rate limit of its CA, and the name of that limit."""
+        validity = life_of(certificate)
         issuer = self._issuer(certificate)
-        urgent = life is not None and (life.end - now) <= life.length * _URGENT
+        urgent = validity is not None and (validity.end - now) <= validity.length * _URGENT
         if urgent and self._settings.issuers[issuer].fallback:
             return 0.0, ""  # an order beyond the rate limits goes to a fallback issuer
-        wanted = self._state.order_for(issuer, certificate.identifiers, certificate, now)
-        return self._budgets.wait(issuer, replace(wanted, patient=wanted.renewal and not urgent))
+        order = self._state.order_for(issuer, certificate.identifiers, certificate, now)
+        return self._budgets.wait(issuer, replace(order, patient=order.renewal and not urgent))
 
     async def _renew(self, issuer: str, certificate: Certificate, planned: RenewalPlan) -> None:
         key = certificate.id.key
-        heeded = {one.id for one in self._state.open_operations}
+        operation_ids_at_start = {operation.id for operation in self._state.open_operations}
         try:
             await self._renewed(issuer, certificate, planned.reason)
         except BudgetSpent as error:  # others have used up the limit, or it is urgent and no fallback has worked
@@ -354,18 +369,20 @@ class Renewals:
         else:
             self._metrics.renewed(issuer)
             self._forget(certificate)
-            if heeded.issuperset(one.id for one in self._state.open_operations):  # a new one may want another
+            if operation_ids_at_start.issuperset(
+                operation.id for operation in self._state.open_operations
+            ):  # else another may be needed
                 self._not_again(key)
         finally:
             self._under_way.discard(key)
             self._touch(key)
 
     async def _renewed(self, issuer: str, certificate: Certificate, reason: str) -> None:
-        """Renew a certificate. If the CA takes long, others are renewed meanwhile."""
+        """Renew a certificate. If the CA takes long, release the slot so that other renewals can start."""
         try:
-            present = self._state.certificates.get(certificate.key)
+            current = self._state.certificates.get(certificate.key)
             # The order of an earlier leader may have ended since this was planned: then there is nothing left to do.
-            if present is None or present.fingerprint == certificate.fingerprint:
+            if current is None or current.fingerprint == certificate.fingerprint:
                 await self._certificates.renew(certificate.id, reason, quiet=True)
             return
         except OrderUnderWay:
@@ -376,14 +393,14 @@ class Renewals:
         await self._certificates.outcome(certificate.id)
 
     def _failed(self, certificate: Certificate, error: AcmeManagerError) -> None:
-        """Record a failure, and when to retry. What needs manual action is logged only once, but as an error."""
-        known = self._state.renewal(certificate)
+        """Record a failure and the retry time. A failure that needs manual action is logged as an error, once."""
+        previous = self._state.renewal(certificate)
         cause = classify(error)
-        state = after_failure(known, certificate, cause, self._clock.now())
+        state = after_failure(previous, certificate, cause, self._clock.now())
         self._metrics.failed(self._issuer(certificate), cause)
         level = logging.INFO
         event = "renewal failed"
-        if cause.cure is Cure.PERSON and (state.cause, state.error) != (known.cause, known.error):
+        if cause.cure is Cure.PERSON and (state.cause, state.error) != (previous.cause, previous.error):
             level = logging.ERROR
             event = "renewal failed, needs manual action"
         _log.log(
@@ -400,9 +417,9 @@ class Renewals:
         self._publish(certificate.id.key, state)
 
     def _forget(self, renewed: Certificate) -> None:
-        """Forget what was known about the old certificate, but keep what has been learnt about the new one."""
-        known = self._state.renewals.get(renewed.id.key)
-        if known is not None and known.leaf == renewed.fingerprint:
+        """Clear the renewal state if it still refers to the replaced certificate."""
+        renewal = self._state.renewals.get(renewed.id.key)
+        if renewal is not None and renewal.leaf == renewed.fingerprint:
             self._publish(renewed.id.key, NOTHING_KNOWN)
 
     def _not_again(self, key: str) -> None:
@@ -445,8 +462,8 @@ class Renewals:
 
 
 async def _in_batches(keys: Iterable[str], work: Callable[[str], None]) -> int:
-    number = 0
-    for number, key in enumerate(keys, 1):
+    count = 0
+    for count, key in enumerate(keys, 1):
         try:
             work(key)
         except Exception:  # noqa: BLE001 an unforeseen record must not keep the others from being renewed
@@ -454,11 +471,11 @@ async def _in_batches(keys: Iterable[str], work: Callable[[str], None]) -> int:
                 "internal error while scheduling a renewal, skipped the certificate. Please report this as a bug",
                 key=key,
             )
-        if number % _BATCH == 0:
+        if count % _BATCH == 0:
             await trio.lowlevel.checkpoint()
-    return number
+    return count
 
 
 def _urgency(certificate: Certificate) -> float:
-    life = life_of(certificate)
-    return life.end.timestamp() if life is not None else datetime.max.replace(tzinfo=UTC).timestamp()
+    validity = life_of(certificate)
+    return validity.end.timestamp() if validity is not None else datetime.max.replace(tzinfo=UTC).timestamp()

@@ -20,18 +20,18 @@ from acme_manager.util.concurrency import Bell
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RenewalServices:
-    """When certificates are renewed, and what does that."""
+    """The services that plan and run renewals."""
 
     plans: Plans
     renewals: Renewals
-    check_crls: Bell  # has the leader look for revoked certificates now, and renew them
+    check_crls: Bell  # makes the leader check the CRLs now, and renew revoked certificates
 
 
 def make_renewals(base: Base, certificates: Certificates, store: CertificateStore, budgets: Budgets) -> RenewalServices:
-    """Make the renewals."""
+    """Create the renewal services, and schedule their tasks on the leader."""
     context = base.context
     state = base.state
-    duties = base.duties
+    tasks = base.duties
     settings = context.settings
     clock = context.clock
     interval = context.flags.check_renewal_interval
@@ -50,7 +50,7 @@ def make_renewals(base: Base, certificates: Certificates, store: CertificateStor
     )
     revoked = RevokedSerials(base.ring, clock)
     results = CrlWorker.counter(context.registry)
-    crls = CrlWorker(base=base, store=store, revoked=revoked, results=results)
-    renew = duties.leading.worker(interval, "renewal", renewals.run_once, renewals.bell)
-    duties.leading.run(within(renewals.open, renew), crls)
-    return RenewalServices(plans=plans, renewals=renewals, check_crls=crls.check_now)
+    crl_worker = CrlWorker(base=base, store=store, revoked=revoked, results=results)
+    renewal_worker = tasks.leading.worker(interval, "renewal", renewals.run_once, renewals.bell)
+    tasks.leading.run(within(renewals.open, renewal_worker), crl_worker)
+    return RenewalServices(plans=plans, renewals=renewals, check_crls=crl_worker.check_now)
