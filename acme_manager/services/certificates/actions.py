@@ -160,7 +160,8 @@ class Certificates(ReadableCertificates):
             if not is_visible:
                 raise InvalidRequest(f"{problem} the name of another certificate: choose a different name", "name")
             raise InvalidRequest(
-                f"{problem} the existing certificate '{similar_name}': update that certificate, or choose a different name",
+                f"{problem} the existing certificate '{similar_name}': update that certificate, or choose a "
+                "different name",
                 "name",
             )
 
@@ -325,8 +326,8 @@ class Certificates(ReadableCertificates):
         _check_client(current)
         if requirements.new_key:
             message = (
-                f"the certificate can't be renewed with its current key, which bulk operation {requirements.new_key} is "
-                "replacing. An agent generates the new key at its next run"
+                f"the certificate can't be renewed with its current key, which bulk operation {requirements.new_key} "
+                "is replacing. An agent generates the new key at its next run"
             )
             raise InvalidRequest(f"{message}. {_NEW_KEY}", "csr")
         if current.csr and current.revoked_at:

@@ -74,7 +74,7 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True):
 class Revocation(Deletion, frozen=True, kw_only=True):
     """A pending revocation of one serial number, stored for the same reason. See `DeletionService.revoke_version`."""
 
-    key_known: bool
+    key_known: bool  # whether the private key may be compromised
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

@@ -384,8 +384,8 @@ class OrderAtCa:
             if placed.finalized and not placed.taken and patience.spent > _HOUR:
                 problem = f"the CA received the CSR an hour ago, but the order's status is still '{placed.status}'"
                 raise IssuerUnavailable(
-                    f"issuer '{self.order.issuer}': {problem}; the next attempt sends the CSR again. Automatic renewals "
-                    "are retried by the server; repeat a manual request yourself"
+                    f"issuer '{self.order.issuer}': {problem}; the next attempt sends the CSR again. Automatic "
+                    "renewals are retried by the server; repeat a manual request yourself"
                 )
         return placed
 

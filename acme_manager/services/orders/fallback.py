@@ -142,7 +142,7 @@ class Fallback:
         return f"{failed.detail}; {failed.remedy}" if failed else ""
 
     async def _crowd(self, ordered: Certificate) -> str:
-        """Describe a name with so many TXT records that the CA may have missed the challenge; empty if there is none."""
+        """Describe a name with so many TXT records that the CA may have missed the challenge; empty if none has."""
         for name in dict.fromkeys(record_name(identifier) for identifier in ordered.identifiers):
             if self._lookup.rules(name).ask_authoritative:  # resolvers would cache a negative response
                 txt_records = await self._lookup.records(name, TXT)
@@ -160,11 +160,11 @@ class Fallback:
         adapted = _in_terms_of(issuer_info, replace(wanted, issuer=name))
         is_chosen_by_user = name == wanted.moved_to
         method = self.base.issuers.solver_for(adapted).type
-        for name, verdict in (await judge_caa(self._lookup, issuer_info, adapted.identifiers, method)).items():
+        for domain, verdict in (await judge_caa(self._lookup, issuer_info, adapted.identifiers, method)).items():
             is_allowed = is_chosen_by_user if verdict.allowed is None else verdict.allowed
             if not is_allowed:
                 raise IssuanceFailed(
-                    f"the CAA check did not confirm that this CA is allowed to issue for {name}: {verdict.why}. "
+                    f"the CAA check did not confirm that this CA is allowed to issue for {domain}: {verdict.why}. "
                     "Allow this CA in the CAA records, or use another issuer"
                 )
         return adapted

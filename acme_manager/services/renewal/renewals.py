@@ -227,7 +227,7 @@ class Renewals:
                 self.bell.ring()
 
     def _next_of(self, issuer: str) -> float | None:
-        """Return when a CA's queue can proceed; None if all its slots are in use, as a finished order wakes the loop."""
+        """Return when a CA's queue can proceed; None if it has no free slot, as a finished order wakes the loop."""
         return self._queues[issuer].next() if self._has_slot(issuer) else None
 
     def _schedule(self, key: str) -> None:
