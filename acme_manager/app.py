@@ -273,9 +273,10 @@ async def run_node(context: NodeContext, stopping: trio.Event, started: Callable
         tasks = deps.duties
         acme, endpoint = make_acme_server(deps, services, acme_clients)
 
-        server_certificates = [tls_order.certificate(deps.state, services.certificates)]
-        if endpoint:
-            server_certificates.append(endpoint.certificate)
+        server_certificates = [
+            tls_order.certificate(deps.state, services.certificates),
+            *([endpoint.certificate] if endpoint else []),
+        ]
         tls_subscriber = look_after_tls(deps, tls, server_certificates, services.plain, storage.shown)
         look_after_process(deps)
         look_after_clock(deps, storage.clock, services.renewals.bell.ring)

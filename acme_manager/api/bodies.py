@@ -69,7 +69,7 @@ async def sent_fields() -> frozenset[str]:
 def decode(body: bytes, shape: type[P], *, strict: bool = False, ignored: list[str] | None = None) -> P:
     """Decode a JSON object into an attrs instance. Raises InvalidRequest with all validation errors.
 
-    The first unknown keys are appended to `ignored_keys`.
+    The first unknown keys are appended to `ignored`.
     """
     record = _first_value(_text(body))
     if record is None:

@@ -269,7 +269,8 @@ async def list_certificates() -> Response:
     response = answer_lines(lines)
     response.headers["X-Total-Count"] = str(page.total)
     response.headers["Cluster-Nodes"] = _node_addresses()
-    if links := query.links(current_request().path, current_request().args, page):
+    links = query.links(current_request().path, current_request().args, page)
+    if links:
         response.headers["Link"] = links
     return response
 

@@ -257,7 +257,7 @@ class Connection(TCPServer):
             )
 
     def _encoded(self, data: bytes) -> bytes:
-        """Percent-encode the non-ASCII characters of a request line, which h11 refuses. curl sends `?q=bücher` as is."""
+        """Percent-encode non-ASCII characters in a request line, which h11 refuses. curl sends `?q=bücher` as is."""
         protocol = self.protocol.protocol
         if not isinstance(protocol, H11Protocol) or protocol.connection.their_state is not h11.IDLE or self._in_head():
             return data

@@ -69,7 +69,7 @@ class Seldom:
 class Listener:
     """Serves the connections of one port: PROXY headers, tls-alpn-01, TLS and plain HTTP.
 
-    `get_ssl_context` returns None if TLS is off or there is no certificate yet. A port without `get_ssl_context` only
+    `context` returns None if TLS is off or there is no certificate yet. A port without `context` only
     answers tls-alpn-01 validations.
     """
 
@@ -77,12 +77,12 @@ class Listener:
     config: Config
     app: ASGIFramework | None = None
     context: Callable[[], Awaitable[ssl.SSLContext | None]] | None = None
-    admits_plain: Callable[[], bool] = lambda: False
-    validation: Certificates | None = None
+    admits_plain: Callable[[], bool] = lambda: False  # whether requests without TLS are served
+    validation: Certificates | None = None  # finds tls-alpn-01 challenge certificates
     proxies: tuple[Network, ...] = ()  # may send PROXY headers
-    _unintroduced: Seldom = attrs.field(factory=Seldom, init=False)
-    _unknown: Seldom = attrs.field(factory=Seldom, init=False)
-    _refused: Seldom = attrs.field(factory=Seldom, init=False)
+    _unintroduced: Seldom = attrs.field(factory=Seldom, init=False)  # for PROXY headers from untrusted clients
+    _unknown: Seldom = attrs.field(factory=Seldom, init=False)  # for TLS connections while there is no certificate
+    _refused: Seldom = attrs.field(factory=Seldom, init=False)  # for connections over the limit
 
     async def serve(self, stream: trio.SocketStream) -> None:
         """Serve a connection, which the caller closes. Never raises."""

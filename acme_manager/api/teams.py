@@ -100,7 +100,7 @@ async def change_team(owner: str) -> Response:
     try:
         await change(owner, lambda current: _updated(current, params, sent_names))
     except InvalidRequest as error:
-        raise_if_any([_with_sent_name(complaint, sent_names) for complaint in error.complaints])
+        raise_if_any([_with_sent_name(field_error, sent_names) for field_error in error.complaints])
         raise
     return Response(b"", 204)
 
