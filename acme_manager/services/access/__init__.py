@@ -1,4 +1,5 @@
-"""Access to the API and the UI: tokens, owners and sessions.
+"""Controls access to the API and the web UI: tokens, owners, teams, approvals and sessions.
 
-Begin with `tokens.py`: `authenticate` lets programs in, and `create` says what a token is. `sessions.py` is for people.
+Start with `tokens.py`: `Tokens.authenticate` authenticates API clients, and `Tokens.create` shows how a token is built.
+`sessions.py` handles web UI logins.
 """

@@ -16,25 +16,29 @@ from acme_manager.storage import keys
 
 @attrs.frozen(eq=False, repr=False)
 class KeyChanges:
-    """Has the audit log say whose API key has come or gone, also while no server was running."""
+    """Records added and removed API keys in the audit log, including changes made while no server was running."""
 
     base: Base
     audit: Audit
 
     async def run_once(self) -> None:
-        """As the leader, note what has changed. Raises StorageUnavailable, StorageDenied, StaleVersion, ValueError."""
+        """Compare the valid API keys with the stored list, and audit the differences.
+
+        Runs on the leader. Raises StorageUnavailable, StorageDenied, StaleVersion, ValueError.
+        """
         settings = self.base.context.settings
         settings.replaced_keys, _ = await ReplacedKeys(self.base.storage, self.base.prefix).read()
-        valid, at = settings.administrators(self.base.clock.now()), keys.API_KEYS.at(self.base.prefix)
-        present = {short_hash(one.hash): one.purpose or NAMELESS for one in valid}
-        found = await self.base.storage.get(at)
-        known = (found.value or {}).get("keys")
-        if known == present:
+        valid_keys = settings.administrators(self.base.clock.now())
+        path = keys.API_KEYS.at(self.base.prefix)
+        current_keys = {short_hash(api_key.hash): api_key.purpose or NAMELESS for api_key in valid_keys}
+        stored = await self.base.storage.get(path)
+        previous_keys = (stored.value or {}).get("keys")
+        if previous_keys == current_keys:
             return
-        await self.base.storage.put(at, {"owner": RECORD_OWNER, "keys": present}, expected=found.version)
-        if not isinstance(known, Mapping):  # nobody has compared them before
+        await self.base.storage.put(path, {"owner": RECORD_OWNER, "keys": current_keys}, expected=stored.version)
+        if not isinstance(previous_keys, Mapping):  # first run: there is no earlier list to compare with
             return
-        for digest in sorted(known.keys() - present.keys()):
-            self.audit.note_own("api_key.remove", str(known[digest]))
-        for digest in sorted(present.keys() - known.keys()):
-            self.audit.note_own("api_key.add", present[digest])
+        for digest in sorted(previous_keys.keys() - current_keys.keys()):
+            self.audit.note_own("api_key.remove", str(previous_keys[digest]))
+        for digest in sorted(current_keys.keys() - previous_keys.keys()):
+            self.audit.note_own("api_key.add", current_keys[digest])

@@ -19,46 +19,55 @@ from acme_manager.services.settings import Reconfigurable, Settings
 from acme_manager.storage import keys
 
 NAMELESS = "common.api_key_hash"  # the purpose of a key that has none
-_PATIENCE = 5.0  # seconds for storage while a configuration waits to be applied
+_PATIENCE = 5.0  # while a configuration waits to be applied
 
 
 @attrs.frozen(eq=False, repr=False)
 class ReplacedKeys:
-    """The record, which the command `api-key` writes. `prefix` is that of certificates."""
+    """The stored record of API key rotations, which the command `api-key` writes.
+
+    `prefix` is the storage prefix of certificates.
+    """
 
     storage: Storage
     prefix: str
 
     async def read(self) -> tuple[Replaced, int]:
-        """Return the replacements, and the version of the record.
+        """Return the rotations and the version of their record.
 
-        Raises StorageUnavailable, StorageDenied, and ValueError if somebody has damaged it.
+        Raises StorageUnavailable, StorageDenied, and ValueError if the record is damaged.
         """
-        found = await self.storage.get(keys.REPLACED_API_KEYS.at(self.prefix))
-        return msgspec.convert((found.value or {}).get("keys", {}), dict[str, Replacement]), found.version
+        stored = await self.storage.get(keys.REPLACED_API_KEYS.at(self.prefix))
+        return msgspec.convert((stored.value or {}).get("keys", {}), dict[str, Replacement]), stored.version
 
     async def change(self, change: Callable[[Replaced], Replaced]) -> None:
-        """Change the replacements. Raises what `read` raises, and StaleVersion."""
-        replaced, version = await self.read()
-        record = {"owner": RECORD_OWNER, "keys": msgspec.to_builtins(change(replaced))}
+        """Apply a function to the stored rotations. Raises StaleVersion and the errors of `read_rotations`."""
+        rotations, version = await self.read()
+        record = {"owner": RECORD_OWNER, "keys": msgspec.to_builtins(change(rotations))}
         await self.storage.put(keys.REPLACED_API_KEYS.at(self.prefix), record, expected=version)
 
 
 @attrs.frozen(eq=False, repr=False)
 class KnownReplacements(Reconfigurable):
-    """Has a node go by the record. While storage is unavailable, it goes by what it knows."""
+    """Applies the stored API key rotations on this node.
+
+    While storage is unavailable, the rotations that were last read stay in effect.
+    """
 
     record: ReplacedKeys
     settings: Settings
 
     async def follow(self) -> None:
-        """Read the record. Raises ValueError."""
+        """Copy the stored rotations into the settings. Raises ValueError if the record is damaged."""
         with suppress(Unavailable):
             self.settings.replaced_keys, _ = await self.record.read()
 
     async def learn(self) -> None:
-        """Read the record before a file applies: until the next run, that alone would say which keys are valid."""
-        with trio.move_on_after(_PATIENCE), suppress(ValueError):  # which `follow` raises again on each run
+        """Read the rotations before a configuration file is applied.
+
+        Otherwise the file alone would decide which keys are valid until the next refresh.
+        """
+        with trio.move_on_after(_PATIENCE), suppress(ValueError):  # each periodic refresh raises the ValueError again
             await self.follow()
 
     @override

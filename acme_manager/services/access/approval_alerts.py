@@ -19,7 +19,7 @@ _PAGE = "approvals"
 def approval_alerts(
     approvals: Approvals, requests: Iterable[ApprovalRequest], is_mine: Callable[[str], bool] | None, now: datetime
 ) -> Iterator[Trouble]:
-    """Yield the alerts for the owners that `is_mine` selects, or (None) for administrators."""
+    """Yield the alerts for the owners that `is_selected_owner` accepts, or for administrators if it is None."""
     for request in requests:
         if request.status is Status.PENDING:
             if is_mine is None or any(map(is_mine, request.outstanding_teams)):
@@ -55,12 +55,15 @@ def _outcome(request: ApprovalRequest) -> str:
         return f"{subject} was approved: the certificate can now be issued"
     if request.status is Status.NOT_REQUIRED:
         return f"{subject} no longer needs approval: request the certificate again"
-    people = listed(request.decided_by(request.status))
+    deciders = listed(request.decided_by(request.status))
     if request.status is Status.DENIED:
-        return f"The approval request for {subject} was denied by {people}"
-    return f"The approval of {subject} was withdrawn by {people}"
+        return f"The approval request for {subject} was denied by {deciders}"
+    return f"The approval of {subject} was withdrawn by {deciders}"
 
 
 def _key(request: ApprovalRequest) -> str:
-    """Return the alert's key. Without an issuer it is that of earlier releases, so nobody is notified twice."""
+    """Return the alert's key.
+
+    Without an issuer, the key matches that of earlier releases, which prevents duplicate notifications.
+    """
     return f"{request.owner}/{request.name} {request.issuer}".rstrip()

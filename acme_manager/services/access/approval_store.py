@@ -1,8 +1,8 @@
 """Stores approval requests, in the current format and in that of earlier releases.
 
-Earlier releases recorded no issuer. Their open requests are `LegacyEntry` values in the shared map, and their approvals
-are the names in `Team.agreed`. Both appear here as requests for `ALL_ISSUERS`. Such requests are also written in the
-old format, so approvals keep working while a cluster has nodes of an earlier release.
+Earlier releases recorded no issuer. Their open requests are `LegacyApprovalEntry` values in the shared map, and their
+approvals are the team's approved names. Both appear here as requests for `ALL_ISSUERS`. Such requests are also written
+in the old format, so approvals keep working while a cluster has nodes of an earlier release.
 """
 
 from __future__ import annotations
@@ -27,17 +27,23 @@ LEGACY_PREFIX = "asked/"
 
 
 class LegacyEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A request as format 16 shares it, by `<owner>/<name>`. Earlier releases ignore `request`, and may drop it."""
+    """An approval request as format 16 shares it, keyed by `<owner>/<name>`.
 
-    by: str
-    at: int
+    Earlier releases ignore `request`, and may drop it.
+    """
+
+    by: str  # the ID of the requester
+    at: int  # when the request last changed, in Unix milliseconds
     refused_by: str = ""
     person: str = ""  # the person who created the token `by`
     request: ApprovalRequest | None = None
 
 
 class ApprovalStore:
-    """Reads and writes approval requests. Methods that write raise what `StoredEntries` and `Teams.change` raise."""
+    """Reads and writes approval requests.
+
+    Methods that write raise the errors of `StoredEntries` and `Teams.update_team`.
+    """
 
     def __init__(self, base: Base, teams: Teams) -> None:
         self._state = base.state
@@ -141,14 +147,14 @@ class ApprovalStore:
             self._legacy.remove(key)
 
     async def _set_agreed(self, request: ApprovalRequest, *, approved: bool) -> None:
-        def change(team: Team) -> Team:
+        def update_approved_names(team: Team) -> Team:
             names = [name for name in team.agreed if name != request.name]
             if approved:
                 names.append(request.name)
             return attrs.evolve(team, agreed=tuple(names))
 
         if approved != (request.name in self._state.team(request.owner).agreed):
-            await self._teams.change(request.owner, change)
+            await self._teams.change(request.owner, update_approved_names)
 
 
 def _key_of(request: ApprovalRequest) -> str:
@@ -156,5 +162,8 @@ def _key_of(request: ApprovalRequest) -> str:
 
 
 def _is_unsaved(shared: ApprovalRequest, stored: ApprovalRequest | None) -> bool:
-    """Only pending requests are shared before they are stored. Decisions reach storage first."""
+    """Return True if a shared request still has to be written to storage.
+
+    Only pending requests are shared before they are stored. Decisions reach storage first.
+    """
     return shared.status is Status.PENDING and (stored is None or shared.requested_at > stored.changed_at)

@@ -128,7 +128,7 @@ class Approvals:
         )
 
     def requester_of(self, request: ApprovalRequest) -> str:
-        """Return the requester as people read it: a person's name, or a token with its purpose."""
+        """Return the requester's display name: a person's name, or a token with its purpose."""
         return request.requester or self._display_name(request.requested_by)
 
     def is_applicant(self, participant: Participant, request: ApprovalRequest) -> bool:
@@ -193,7 +193,7 @@ class Approvals:
         self.changed.ring()
 
     async def flush(self) -> None:
-        """As the leader, store the requests that `require` has sent."""
+        """As the leader, store the requests that `require_approval` has sent."""
         async with self._lock:
             await self._store.flush()
 
@@ -203,7 +203,7 @@ class Approvals:
             await self._store.load()
 
     async def remove_expired(self) -> None:
-        """As the leader, remove what has not changed for `RETENTION`. Approvals last until they are withdrawn."""
+        """As the leader, remove requests that have not changed for `RETENTION`. Approvals last until withdrawn."""
         now = self._base.clock.passed()
         async with self._lock:
             for request in list(self._store.all()):

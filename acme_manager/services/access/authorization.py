@@ -1,10 +1,11 @@
 """Decides whether a principal may hold a certificate's names from its issuer.
 
-Every path that creates or revives a certificate calls `Authorization.check`. A principal is a `Token`: administrators,
-people in the web UI and the server itself have one that is not stored. Scopes are checked earlier, by the route.
+Every path that creates or revives a certificate calls `CertificateAuthorizer.authorize_certificate`. A principal is a
+`Token`: administrators, web UI users and the server itself have a token that is not stored. Scopes are checked earlier,
+by the route.
 
-A certificate keeps the names and the issuer that it has, so a stricter rule never blocks a renewal. A CSR with
-another key hands these names to a new holder, so a restricted issuer requires a grant for that.
+A certificate keeps the names and the issuer that it has, so a stricter rule never blocks a renewal. A CSR with another
+key hands these names to a new holder, so a restricted issuer requires a grant for that.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ class Authorization:
         approval request is sent if nothing else is missing; only the leader can do that.
         """
         check_token_restrictions(caller, wanted.issuer, wanted.identifiers)
-        present = self.base.state.certificates.get(wanted.id.key)
-        issuer, added = self._additions(wanted, present)
+        existing = self.base.state.certificates.get(wanted.id.key)
+        issuer, added = self._additions(wanted, existing)
         if added or move_to:
             self._check_issuer(caller, wanted.owner, move_to or issuer)
-        elif present is not None and _certifies_another_key(wanted, present):
+        elif existing is not None and _certifies_another_key(wanted, existing):
             self._check_grant(caller, wanted.owner, issuer)
         if added:
             self._check_team_names(wanted.owner, issuer, added)
@@ -74,7 +75,7 @@ class Authorization:
     def reserve_quota(self, wanted: Certificate) -> Iterator[None]:
         """Count a certificate towards its owner's quota while the block creates it.
 
-        Raises NameNotAllowed if other requests have used up the quota since `check`.
+        Raises NameNotAllowed if other requests have used up the quota since `authorize_certificate`.
         """
         self._check_quota(wanted)
         key = wanted.id.key
@@ -132,7 +133,8 @@ class Authorization:
             raise NameNotAllowed(message, refused[0])
 
     def _check_quota(self, wanted: Certificate) -> None:
-        owner, certificates = wanted.owner, self.base.state.certificates
+        owner = wanted.owner
+        certificates = self.base.state.certificates
         quota = self.base.state.team(owner).most_certificates
         if not quota or certificates.get(wanted.id.key) is not None:
             return

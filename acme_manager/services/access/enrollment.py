@@ -1,7 +1,7 @@
-"""The tokens of hosts, and the codes that they get them for: each is for one certificate, and reaches nothing else.
+"""Enrolls hosts: exchanges a single-use enrollment code for a token that can read one certificate and nothing else.
 
-They are stored like the invitations of nodes. What those have encrypted is here the certificate's key, which is no
-secret: the token is made when the code is used.
+Enrollment codes are stored like node invitations. In place of the encrypted payload, the record holds the certificate's
+storage key, which is not secret: the token is created only when the code is redeemed.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ HOST_RENEWABLE_DAYS = 730
 """For how long a host may renew its token."""
 _HOST_TOKEN_DAYS = 90
 PURPOSE = "host "
-"""How the purpose of a host's own token begins."""
+"""The prefix of a host token's purpose. The host name follows."""
 _NOT_YOU = (
     "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
 )
-_LONGEST = 500  # characters of what is in the way
+_LONGEST = 500  # of an enrollment error that a host reports
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostCodes:
-    """Made for administrators, used by `acme-manager-client setup`."""
+    """Creates enrollment codes for administrators, and redeems them for `acme-manager-client setup`."""
 
     invitations: Invitations
     tokens: Tokens
@@ -63,7 +63,7 @@ class HostCodes:
     async def make(
         self, certificate: Certificate, *, actor: str = "", actor_purpose: str = ""
     ) -> tuple[InvitationCode, datetime]:
-        """Return a new code, and when it expires. Raises InvalidRequest, and what storage does.
+        """Return a new enrollment code and its expiry time. Raises InvalidRequest and storage errors.
 
         `actor` and `actor_purpose` are as in the audit log, and become the creator of the host's token.
         """
@@ -78,13 +78,13 @@ class HostCodes:
         return code, expires
 
     def offered(self, access: Access, most: int) -> list[Certificate]:
-        """Return the certificates that hosts can get, at most so many of those in reach."""
-        seen = (one for _, one in self.state.certificates.items() if access.covers(one))
-        found = (one for one in seen if _may_move(one) and one.owner != OWNER)
-        return sorted(islice(found, most), key=attrgetter("key"))
+        """Return up to `limit` visible certificates that can be installed on a host."""
+        visible = (certificate for _, certificate in self.state.certificates.items() if access.covers(certificate))
+        installable = (certificate for certificate in visible if _may_move(certificate) and certificate.owner != OWNER)
+        return sorted(islice(installable, most), key=attrgetter("key"))
 
     def count_with_key_on_host(self, access: Access) -> int:
-        """Return how many visible certificates are not offered, because the server does not have their keys."""
+        """Return how many visible certificates can't be installed, because the server does not have their keys."""
         without_key = (certificate for _, certificate in self.state.certificates.items() if not _may_move(certificate))
         return sum(map(access.covers, without_key))
 
@@ -94,21 +94,23 @@ class HostCodes:
             key = invitation.sealed
         except Conflict as error:
             raise Conflict(f"{error}. {_NOT_YOU}") from None
-        found = self.state.certificates.get(key)
-        if found is None:
+        certificate = self.state.certificates.get(key)
+        if certificate is None:
             raise NotFound(
                 f"the certificate '{key}' was deleted after the install command was created: request the certificate "
                 "again, and create a new install command"
             )
-        return found
+        return certificate
 
     async def admit(self, invitation: Invitation, host: str, present: Token | None, *, by: str) -> tuple[Token, str]:
-        """Return the host's token, and its new bearer value; that is empty if it goes on with its `present` token.
+        """Redeem an enrollment code, and return the host's token and its new bearer value.
 
-        Raises Conflict if the code was used, or if the present token can't have the certificate; NotFound; and what
-        Tokens.create raises.
+        The bearer value is empty if the host keeps its `current_token`. Raises Conflict if the code was used or the
+        current token can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
         """
-        certificate, purpose, by = self.certificate(invitation), purpose_of(host), f"{by}, by '{host}'"
+        certificate = self.certificate(invitation)
+        purpose = purpose_of(host)
+        by = f"{by}, by '{host}'"
         if present is None:
             names, issuers = patterns_of(certificate)
             params = TokenParams(
@@ -131,8 +133,8 @@ class HostCodes:
                 f"'{present.username}', and an agent can have only one owner. Choose a certificate owned by "
                 f"'{present.username}'"
             )
-        reads = Scope.READ in present.scope
-        if not (reads and present.read_access.covers(certificate)) and not (reads and present.purpose == purpose):
+        can_read = Scope.READ in present.scope
+        if not (can_read and present.read_access.covers(certificate)) and not (can_read and present.purpose == purpose):
             raise Conflict(
                 f"the token of this host's agent ({present.id}) may not read this certificate. Ask an administrator "
                 "for a token that can read all certificates of this host, write the token to /etc/acme-manager/token, "
@@ -144,13 +146,19 @@ class HostCodes:
         return present, ""
 
     async def note_trouble(self, invitation: Invitation, host: str, trouble: str) -> str:
-        """Keep why a host can't use a code yet, for the page that shows the line, and return it as it is shown."""
-        shown = "".join(one if one.isprintable() else " " for one in trouble)[:_LONGEST]
-        await self.invitations.note(invitation, {"host": host, "trouble": shown})
-        return shown
+        """Store why a host can't use a code yet, for the page that shows the install command.
+
+        Returns the error as displayed: printable characters only, and truncated.
+        """
+        sanitized = "".join(character if character.isprintable() else " " for character in trouble)[:_LONGEST]
+        await self.invitations.note(invitation, {"host": host, "trouble": sanitized})
+        return sanitized
 
     async def trouble(self, id: str) -> tuple[str, str]:
-        """Return the host that could not use a code, and why; both are empty if there is none, or if it was used."""
+        """Return the host that failed to use a code, and the error.
+
+        Both are empty if no host has failed, or if the code was used.
+        """
         with suppress(NotFound, Unavailable):  # the rest of the page needs no storage
             record = (await self.invitations.find(id)).record
             if "sealed" in record and "trouble" in record:
@@ -158,42 +166,45 @@ class HostCodes:
         return "", ""
 
     def behind(self, report: HostReport) -> list[Token]:
-        """Return the own tokens of the machines that report as one host."""
-        known = map(self.state.tokens.get, report.senders) if report.senders else self.tokens.list()
-        return [one for one in known if one and is_from(report, one)]
+        """Return the host tokens of all machines that report under one host name."""
+        candidates = map(self.state.tokens.get, report.senders) if report.senders else self.tokens.list()
+        return [token for token in candidates if token and is_from(report, token)]
 
     def unheard(self, reports: Iterable[HostReport]) -> list[Token]:
-        """Return the own tokens of machines from which none of these reports is."""
-        found = {one.id: one for one in self.tokens.list() if host_of(one)}
-        names = defaultdict[tuple[str, str], list[str]](list)
-        for one in found.values():
-            names[one.username, host_of(one)].append(one.id)
+        """Return the host tokens that have sent none of these reports."""
+        unreported = {token.id: token for token in self.tokens.list() if host_of(token)}
+        token_ids_by_host = defaultdict[tuple[str, str], list[str]](list)
+        for token in unreported.values():
+            token_ids_by_host[token.username, host_of(token)].append(token.id)
         for report in reports:
-            for id in report.senders or names[report.owner, report.report.host]:
-                found.pop(id, None)
-        return list(found.values())
+            for token_id in report.senders or token_ids_by_host[report.owner, report.report.host]:
+                unreported.pop(token_id, None)
+        return list(unreported.values())
 
 
 def _may_move(certificate: Certificate) -> bool:
-    """Return whether the server has the private key."""
+    """Return True if the server has the private key, so the certificate can be installed on any host."""
     return not (certificate.csr or certificate.acme_account)
 
 
 def purpose_of(host: str) -> str:
-    """Return the purpose of a host's own token, by which it is found again."""
+    """Return the purpose of a host's token, which identifies the host later."""
     return f"{PURPOSE}{host}"
 
 
 def host_of(token: Token) -> str:
-    """Return the host whose own token it is; empty: none."""
+    """Return the name of the host that a token was created for, or "" if it is not a host token."""
     return token.purpose.removeprefix(PURPOSE) if token.purpose.startswith(PURPOSE) else ""
 
 
 def is_from(report: HostReport, token: Token) -> bool:
-    """Return whether a report is from a machine with a token of its own; until its senders are known, by the name."""
+    """Return True if a report was sent with this host token.
+
+    Until the report's senders are known, the host name decides.
+    """
     host = host_of(token)
-    known = token.id in report.senders if report.senders else report.report.host == host
-    return bool(host) and report.owner == token.username and known
+    is_sender = token.id in report.senders if report.senders else report.report.host == host
+    return bool(host) and report.owner == token.username and is_sender
 
 
 _log = structlog.get_logger(__name__)
@@ -201,61 +212,65 @@ _log = structlog.get_logger(__name__)
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostTokens:
-    """Which certificates these tokens were made for, where that is not known yet, or no longer true.
+    """Binds host tokens to their certificates, where the binding is missing or outdated. Runs on the leader.
 
-    A token has only names if an earlier release has made or written it. Names that somebody has given to its
-    certificate since then are not among them, but the certificate's history has the others.
-
-    Used by the leader.
+    A token that an earlier release created or wrote has only domain names. Names that were added to its certificate
+    since then are not among them, so the certificate's history is searched too.
     """
 
     base: Base
     tokens: Tokens
 
     async def run_once(self) -> dict[str, int]:
-        """Have these tokens reach exactly the certificates that they were made for, if they still exist.
+        """Limit each legacy host token to the certificates that it was created for, if they still exist.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        left = defaultdict[str, list[Token]](list)  # by owner
+        unbound_tokens = defaultdict[str, list[Token]](list)  # by owner
         for token in filter(_has_only_names, self.tokens.list()):
-            left[token.username].append(token)
-        done = 0
-        for owner, tokens in left.items():
-            named = defaultdict[str, list[Certificate]](list)  # by what their tokens have
-            async for one in Gently(self.base.state.certificates.of(owner)):
-                named[compared_name(one).replace("*", "[*]")].append(one)
+            unbound_tokens[token.username].append(token)
+        bound_count = 0
+        for owner, tokens in unbound_tokens.items():
+            certificates_by_pattern = defaultdict[str, list[Certificate]](list)  # by the domain pattern in their tokens
+            async for certificate in Gently(self.base.state.certificates.of(owner)):
+                certificates_by_pattern[compared_name(certificate).replace("*", "[*]")].append(certificate)
             for token in tokens:
-                near = [one for domain in token.domains for one in named[domain]]
-                if found := [one.key for one in near if await self._was_for(token.write_access, one)]:
-                    with suppress(TokenNotFound, StaleVersion):  # somebody changes or revokes it right now
-                        await self.tokens.follow(token.id, found)
+                candidates = [
+                    certificate for domain in token.domains for certificate in certificates_by_pattern[domain]
+                ]
+                certificate_keys = [
+                    candidate.key for candidate in candidates if await self._was_for(token.write_access, candidate)
+                ]
+                if certificate_keys:
+                    with suppress(TokenNotFound, StaleVersion):  # the token is being changed or revoked concurrently
+                        await self.tokens.follow(token.id, certificate_keys)
                         _log.info(
                             "a host token from an earlier release now grants access to the listed certificates, "
                             "instead of to any certificate with the same domain name",
                             id=token.id,
-                            certificates=found,
+                            certificates=certificate_keys,
                         )
-                        done += 1
-        return {"tokens": done}
+                        bound_count += 1
+        return {"tokens": bound_count}
 
     async def release(self, new: Certificate) -> None:
-        """Before a certificate is stored whose key is free, take it from hosts of an earlier one with another name.
+        """Remove a new certificate's storage key from host tokens whose names don't cover the certificate.
 
-        They may have been given up together with that. Raises StorageUnavailable, StorageDenied.
+        Call this before storing a certificate under an unused key. An earlier certificate with other names may have had
+        that key, and its hosts may have been retired with it. Raises StorageUnavailable, StorageDenied.
         """
         for _, token in tuple(self.base.state.tokens.items()):
             if new.key in token.certificates and not attrs.evolve(token, certificates=()).write_access.covers(new):
                 with suppress(TokenNotFound, StaleVersion):
-                    await self.tokens.follow(token.id, [one for one in token.certificates if one != new.key])
+                    await self.tokens.follow(token.id, [key for key in token.certificates if key != new.key])
 
     async def _was_for(self, access: Access, one: Certificate) -> bool:
-        """Return whether a token reaches a certificate by its names, or by those that it had before."""
+        """Return True if a token's access covers a certificate's current names, or those of an earlier version."""
         if access.covers(one) or not access.covers(replace(one, san="")):
             return access.covers(one)
         key = keys.certificate_key(self.base.prefix, one.id)
-        with suppress(StorageDenied):  # nobody has to let us read the history
-            for version in takewhile(lambda one: not one.deleted, reversed(await self.base.storage.versions(key))):
+        with suppress(StorageDenied):  # permission to read the history is optional
+            for version in takewhile(lambda entry: not entry.deleted, reversed(await self.base.storage.versions(key))):
                 value = (await self.base.storage.get(key, version.version)).value
                 with suppress(ValueError):
                     if value and access.covers(certificate_from_json(value)):
@@ -264,6 +279,6 @@ class HostTokens:
 
 
 def _has_only_names(token: Token) -> bool:
-    """Return whether it is as a host gets it for a code, and not one with patterns that people have chosen."""
+    """Return True for an enrolled host's token that has literal names, no wildcard patterns and no certificates."""
     patterns = "".join(token.domains).replace("[*]", "")
     return bool(host_of(token) and token.domains and not token.certificates) and not set(patterns) & set("*?[")

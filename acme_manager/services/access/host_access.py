@@ -1,4 +1,4 @@
-"""Which tokens and certificates a host has, and which other hosts depend on them, according to the hosts' reports."""
+"""Finds a host's tokens and certificates, and the other hosts that depend on them, from the hosts' reports."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class LockOutPlan:
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostAccess:
-    """Works on every node, and changes nothing."""
+    """Looks up the tokens and certificates that a host can access. Read-only, and works on every node."""
 
     base: Base
     reports: Reports
@@ -77,15 +77,15 @@ class HostAccess:
     def lock_out_plan(self, owner: str, host: str) -> LockOutPlan:
         """Return what locking a host out would revoke. Raises NotFound if the host has not reported."""
         self.base.state.require_loaded()
-        found = self.reports.of_host(owner, host)
-        if not found:
+        host_reports = self.reports.of_host(owner, host)
+        if not host_reports:
             raise NotFound(f"'{owner}' has no host '{host}': use the host name shown on the Hosts page")
-        report = found[0]
+        report = host_reports[0]
         tokens = self.tokens(report)
         keys = {installed.key(owner) for installed in report.report.certificates}
-        for used in tokens:
-            if host_of(used.token):  # also what a compromised host leaves out of its report
-                keys.update(used.token.certificates)
+        for host_token in tokens:
+            if host_of(host_token.token):  # includes certificates that a compromised host omits from its report
+                keys.update(host_token.token.certificates)
         existing = [certificate for certificate in map(self.base.state.certificates.get, sorted(keys)) if certificate]
         certificates = [
             HostCertificate(certificate=certificate, shared_with=self._other_hosts(certificate, report))
@@ -99,4 +99,4 @@ class HostAccess:
 
 def can_request(tokens: Sequence[HostToken]) -> bool:
     """Return whether one of a host's tokens allows it to request certificates."""
-    return any(Scope.CREATE in used.token.scope for used in tokens)
+    return any(Scope.CREATE in host_token.token.scope for host_token in tokens)

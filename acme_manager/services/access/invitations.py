@@ -1,6 +1,8 @@
-"""Invitations of further nodes: what a new node needs, encrypted, and handed out once. Those of hosts are like them.
+"""Stores single-use invitations, which hold the encrypted settings that a new node needs.
 
-The server knows neither the code nor the key, only the ID that follows from the code as well (`setup/other_node.py`).
+Host enrollment uses them too.
+
+The server knows neither the invitation code nor the encryption key, only the ID that is derived from the code.
 """
 
 from __future__ import annotations
@@ -24,12 +26,14 @@ from acme_manager.storage import keys
 from acme_manager.util.cache import ExpiringCache
 
 LIFETIME = timedelta(hours=1)
-_AGAIN, _MOST = 60.0, 1000  # seconds for which that many IDs are known to lead nowhere
+# The cache of invitation IDs that were not found.
+_AGAIN = 60.0
+_MOST = 1000
 _ID = re.compile(r"[0-9a-f]{32}")
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """An invitation in storage, and where it is."""
+    """A stored invitation, with its storage key and version."""
 
     key: str
     version: int
@@ -37,7 +41,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
     @property
     def node(self) -> str:
-        """The address of the node that it is for; the last release did not note that."""
+        """The address of the invited node; empty if an earlier release stored the invitation."""
         return self.record.get("node", "")
 
     @property
@@ -52,7 +56,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
     @property
     def sealed(self) -> str:
-        """What it has for its node. Raises Conflict if it was used."""
+        """The payload for the invited node or host. Raises Conflict if the invitation was used."""
         if "sealed" not in self.record:
             raise Conflict(
                 f"the code was already used at {self.record['taken']}, from {self.record['by']}. A code "
@@ -64,18 +68,18 @@ class Invitation(msgspec.Struct, frozen=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Invitations:
-    """The invitations in storage. `prefix` is that of certificates."""
+    """Creates, finds and redeems invitations. `prefix` is the storage prefix of certificates."""
 
     storage: Storage
     clock: Clock
     prefix: str
-    wrong: Throttle = attrs.field(factory=Throttle)  # who asks for invitations that don't exist
-    missing: ExpiringCache[bool] = attrs.field(factory=lambda: ExpiringCache(_AGAIN, _MOST))  # by ID
+    wrong: Throttle = attrs.field(factory=Throttle)  # throttles callers that ask for unknown invitations
+    missing: ExpiringCache[bool] = attrs.field(factory=lambda: ExpiringCache(_AGAIN, _MOST))
 
     async def leave(
         self, id: str, sealed: str, *, node: str = "", actor: str = "", actor_purpose: str = ""
     ) -> datetime:
-        """Store an invitation for a node's address, and return when it expires. Removes those that have expired."""
+        """Store an invitation for a node's address, and return its expiry time. Also removes expired invitations."""
         for key in await self.storage.list(keys.INVITATION.at(self.prefix)):
             record = (await self.storage.get(key)).value
             if record is None or not self._lasts(record):
@@ -92,11 +96,11 @@ class Invitations:
         return waits(expires.timestamp(), self.clock.now().timestamp(), LIFETIME.total_seconds())
 
     async def find(self, id: str) -> Invitation:
-        """Return an invitation, also one that was used. Raises NotFound, and what storage does."""
+        """Return an invitation, even if it was used. Raises NotFound and storage errors."""
         key = keys.INVITATION.at(self.prefix, id) if _ID.fullmatch(id) and not self.missing.get(id) else ""
-        found = await self.storage.get_current(key) if key else None
-        record = found.value if found else None
-        if found is None or record is None or not self._lasts(record):
+        stored = await self.storage.get_current(key) if key else None
+        record = stored.value if stored else None
+        if stored is None or record is None or not self._lasts(record):
             if key:
                 self.missing.put(id, True)
             raise NotFound(
@@ -104,19 +108,19 @@ class Invitations:
                 "create a new code with 'acme-manager-server invite' (for a node) "
                 "or on the page 'Add a host' (for an agent)"
             )
-        return Invitation(key, found.version, record)
+        return Invitation(key, stored.version, record)
 
     async def note(self, invitation: Invitation, facts: Mapping[str, str]) -> None:
-        """Add to an invitation what its maker should know. Raises StaleVersion if it has just been used, too."""
+        """Add fields to an invitation, for its creator to read. Raises StaleVersion if it has just been used."""
         await self.storage.put(invitation.key, {**invitation.record, **facts}, expected=invitation.version)
 
     async def take(self, invitation: Invitation, by: str) -> str:
-        """Return what an invitation has for its node, once. Raises Conflict if it was used, and what storage does."""
+        """Mark an invitation as used, and return its payload. Raises Conflict if already used, and storage errors."""
         sealed = invitation.sealed
-        taken = {name: value for name, value in invitation.record.items() if name != "sealed"}
-        taken |= {"taken": rfc3339(self.clock.now()), "by": by}
+        redeemed_record = {name: value for name, value in invitation.record.items() if name != "sealed"}
+        redeemed_record |= {"taken": rfc3339(self.clock.now()), "by": by}
         try:
-            await self.storage.put(invitation.key, taken, expected=invitation.version)
+            await self.storage.put(invitation.key, redeemed_record, expected=invitation.version)
         except StaleVersion:
             raise Conflict(
                 "another machine has just used this code, which works only once. If you don't know that "
@@ -124,6 +128,6 @@ class Invitations:
                 "create a new code with 'acme-manager-server invite' (for a node) "
                 "or on the page 'Add a host' (for an agent)"
             ) from None
-        with suppress(Unavailable):  # whoever has the code needs what it is for, and the rest is encrypted
+        with suppress(Unavailable):  # best effort: the caller needs the payload, and the old version is encrypted
             await self.storage.destroy(invitation.key, [invitation.version])
         return sealed

@@ -1,8 +1,8 @@
-"""Sessions of the web UI: sealed for the browser, opened by any node, and ended everywhere when the user logs out.
+"""Manages web UI sessions: encrypted cookies that any node can open, and logouts that apply on all nodes.
 
-All nodes seal with the same key, which is in storage. A node reads it when it starts, so that people can also log in
-while storage is unavailable, which is when they need to. To end all sessions at once, destroy that secret: nodes read
-it again every ten minutes.
+All nodes encrypt with the same key, which is in storage. A node reads the key at startup, so that users can log in
+during a storage outage, when they need the UI most. To end all sessions at once, destroy that secret: nodes read it
+again every ten minutes.
 """
 
 from __future__ import annotations
@@ -63,26 +63,32 @@ from acme_manager.util.files import replace_text
 
 _log = structlog.get_logger(__name__)
 
-_LOOK_AGAIN, _RETRY = 600.0, 5.0  # seconds; the latter while there is no key
+# Intervals between reads of the session key. The shorter one applies while the key is missing or logouts are unsaved.
+_LOOK_AGAIN = 600.0
+_RETRY = 5.0
 _LONGEST_COOKIE = 4096
-_MUCH = 2970  # bytes to seal: browsers silently drop longer cookies, and earlier releases open all others
-_LOGINS = {"burst": 500, "refill": 30}  # of one person, or with one key: each log-out takes a record in storage
+_MUCH = 2970  # browsers silently drop longer cookies; earlier releases open only uncompressed ones
+_LOGINS = {"burst": 500, "refill": 30}  # per user or key: each logout adds a record to storage
 
 
 class Sessions:
-    """The sessions, created at login and checked at every request."""
+    """Creates web UI sessions at login, and validates them on every request."""
 
     def __init__(self, base: Base, tokens: Tokens) -> None:
-        self._storage, self._state, self._clock, self._tokens = base.storage, base.state, base.clock, tokens
-        self._settings, self.ended = base.context.settings, EndedSessions(base)
+        self._storage = base.storage
+        self._state = base.state
+        self._clock = base.clock
+        self._tokens = tokens
+        self._settings = base.context.settings
+        self.ended = EndedSessions(base)
         self._logins = Buckets(**_LOGINS)
         self._where = keys.SESSION_KEY.at(base.prefix)
         self._key: bytes | None = None
         self._turn = trio.Lock()
 
     async def run(self) -> None:
-        """Read the key before anybody logs in, and check regularly whether it has changed. Never returns."""
-        told = Told(
+        """Load the session key before the first login, then reload it and save logouts periodically. Never returns."""
+        error_log = Told(
             _log,
             "the session key could not be read from storage; web UI logins fail until this node has the key. Check "
             "that storage is reachable and unsealed",
@@ -90,9 +96,9 @@ class Sessions:
         while True:
             try:
                 await self._read()
-                told.over()
+                error_log.over()
             except (StorageUnavailable, StorageDenied) as error:
-                told.say(error, logins_possible=self._key is not None)
+                error_log.say(error, logins_possible=self._key is not None)
             else:
                 await self.ended.settle()
             if self._key is None or self.ended.unsaved:
@@ -103,10 +109,10 @@ class Sessions:
 
     def with_api_key(self, key: str) -> Session:
         """Log in an administrator. Raises NotAuthenticated."""
-        known = self._tokens.check_api_key(key)
-        name = known.purpose or "administrator"
-        rights = LoginRights(admin=not known.read_only, auditor=known.read_only)
-        return self._new(Proof.API_KEY, known.hash, name, rights)
+        api_key = self._tokens.check_api_key(key)
+        name = api_key.purpose or "administrator"
+        rights = LoginRights(admin=not api_key.read_only, auditor=api_key.read_only)
+        return self._new(Proof.API_KEY, api_key.hash, name, rights)
 
     def with_token(self, bearer: str) -> Session:
         """Log in an owner. Raises NotAuthenticated, StorageUnavailable."""
@@ -120,8 +126,8 @@ class Sessions:
 
     def with_identity(self, name: str, rights: LoginRights) -> Session:
         """Log in a user whom an OpenID provider has authenticated. Raises NotAuthenticated, LoginDenied."""
-        ground = self._oidc_ground()
-        if ground is None:
+        credential = self._oidc_ground()
+        if credential is None:
             raise NotAuthenticated(
                 "single sign-on (ui.oidc) is not configured: log in with a token or the admin API key"
             )
@@ -129,20 +135,20 @@ class Sessions:
             raise LoginDenied(
                 f"the user '{name}' is locked out: ask an administrator to remove the user from ui.oidc.locked_users"
             )
-        return self._new(Proof.OIDC, ground, name, rights)
+        return self._new(Proof.OIDC, credential, name, rights)
 
     def granted_to(self, session: Session) -> Mapping[str, OidcOwner]:
-        """Return the owners that the user can change to, or is limited to some names of, with what they may do then."""
+        """Return the owners that the user can switch to, or has for some names only, with the rights for each."""
         oidc = self._settings.config.ui.oidc
         configured = granted_by(oidc.owners, session.entries) if oidc else {}
         return {**configured, **acting_for(session.groups, dict(self._state.teams.items()))}
 
     def leads(self, session: Session) -> bool:
-        """Return whether the user is a member of the team as which they act."""
+        """Return True if the user is a member of the team that the session acts for."""
         return not {*session.groups}.isdisjoint(self._state.team(session.owner).groups)
 
     def as_owner(self, session: Session, owner: str) -> Session:
-        """Return the session of a user who changes to another owner. Raises LoginDenied."""
+        """Return a copy of the session that acts for another owner. Raises LoginDenied."""
         granted = self.granted_to(session)
         if owner not in granted:
             raise LoginDenied(
@@ -156,32 +162,37 @@ class Sessions:
         return await self.seal_record(session_to_json(session))
 
     async def seal_record(self, record: Mapping[str, Any]) -> str:
-        """Seal a record that a browser must return unchanged. Raises StorageUnavailable, StorageDenied."""
+        """Encrypt a record that a browser must return unchanged. Raises StorageUnavailable, StorageDenied."""
         text = json.dumps(record, separators=(",", ":")).encode()
-        if len(text) > _MUCH:  # somebody is in dozens of teams
+        if len(text) > _MUCH:  # the user is in dozens of teams
             text = zlib.compress(text)
         now = int(self._clock.now().timestamp())
         return Fernet(await self._sealing_key()).encrypt_at_time(text, now).decode()
 
     async def open_record(self, cookie: str) -> Mapping[str, Any] | None:
-        """Return what `seal_record` has sealed; None for anything else, and for what was sealed in the future.
+        """Return the record that `encrypt_cookie` encrypted, or None if the cookie is invalid.
 
-        Its end is then wrong, too. Raises the same as `seal_record`.
+        A cookie with a future timestamp is invalid, because its expiry time is wrong too. Raises StorageUnavailable,
+        StorageDenied.
         """
         if not cookie or len(cookie) > _LONGEST_COOKIE:
             return None
-        opener, now = Fernet(await self._sealing_key()), self._clock.now().timestamp()
+        fernet = Fernet(await self._sealing_key())
+        now = self._clock.now().timestamp()
         try:
-            text = opener.decrypt(cookie.encode())
+            text = fernet.decrypt(cookie.encode())
             record = json.loads(text if text.startswith(b"{") else zlib.decompress(text))
-            if is_ahead(opener.extract_timestamp(cookie.encode()), now):
+            if is_ahead(fernet.extract_timestamp(cookie.encode()), now):
                 return None
         except (InvalidToken, ValueError):
             return None
         return record if isinstance(record, dict) else None
 
     async def open(self, cookie: str) -> Session | None:
-        """Return the session in a cookie; None if it has ended or is not one of ours. Raises the same as `seal`."""
+        """Return the session in a cookie, or None if it has ended or is invalid.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
         record = await self.open_record(cookie)
         try:
             session = session_from_json(record or {})
@@ -192,9 +203,9 @@ class Sessions:
         return None if session in self.ended else session
 
     def could_log_in_again(self, session: Session) -> bool:
-        """Return True if the API key, token or team membership behind a session still stands, whatever its age."""
-        ground = self._ground_of(session)
-        return ground is not None and short_hash(ground) == session.ground
+        """Return True if the session's API key, token or team membership is still valid, whatever the session's age."""
+        credential = self._ground_of(session)
+        return credential is not None and short_hash(credential) == session.ground
 
     def token_of(self, session: Session) -> Token | None:
         """Return the token that the user logged in with, in its current state."""
@@ -202,18 +213,23 @@ class Sessions:
 
     def purpose_of(self, session: Session) -> str:
         """Return the purpose of the token or the API key that the user logged in with."""
-        token, key = self.token_of(session), self._api_key_of(session)
-        return token.purpose if token else key.purpose if key else ""
+        token = self.token_of(session)
+        key = self._api_key_of(session)
+        if token:
+            return token.purpose
+        return key.purpose if key else ""
 
     async def form_token(self, id: str) -> str:
-        """Return the CSRF token that forms of a session must include. Raises the same as `seal`."""
+        """Return the CSRF token that a session's forms must include. Raises StorageUnavailable, StorageDenied."""
         return hmac.new(await self._sealing_key(), f"form {id}".encode(), hashlib.sha256).hexdigest()
 
     def _new(self, proof: Proof, ground: str, name: str, rights: LoginRights, token: Token | None = None) -> Session:
-        source, now = f"{ground} {name}", trio.current_time()
-        if (wait := self._logins.wait(source, now)) > 0:
+        bucket_key = f"{ground} {name}"
+        now = trio.current_time()
+        wait = self._logins.wait(bucket_key, now)
+        if wait > 0:
             raise RateLimited(f"'{name}' has logged in too often: try again in {wait + 0.5:.0f} s", wait)
-        self._logins.take(source, now)
+        self._logins.take(bucket_key, now)
         return Session(
             id=secrets.token_urlsafe(18),
             proof=proof,
@@ -225,29 +241,31 @@ class Sessions:
         )
 
     def _ground_of(self, session: Session) -> str | None:
+        """Return the current value of the credential that a session was created with, or None if it is invalid now."""
         match session.proof:
             case Proof.API_KEY:
                 key = self._api_key_of(session)
                 return key.hash if key and key.read_only is session.auditor else None
             case Proof.OIDC:
                 if session.groups and session.owner not in self.granted_to(session):
-                    self._state.require_loaded()  # otherwise the team has other groups by now
+                    # once the state is loaded, this means that the team's groups have changed
+                    self._state.require_loaded()
                     return None
                 return None if self._is_locked(session.name) else self._oidc_ground()
             case Proof.TOKEN:
                 token = self.token_of(session)
                 if token is None or token.is_report_only:
-                    self._state.require_loaded()  # otherwise it has been revoked
+                    self._state.require_loaded()  # once the state is loaded, this means that the token was revoked
                 if token is None or (token.username, token.scope) != (session.owner, session.scope):
                     return None
                 return token.token_hash
 
     def _api_key_of(self, session: Session) -> ApiKey | None:
-        valid = self._settings.administrators(self._clock.now()) if session.proof is Proof.API_KEY else ()
-        return next((key for key in valid if short_hash(key.hash) == session.ground), None)
+        valid_keys = self._settings.administrators(self._clock.now()) if session.proof is Proof.API_KEY else ()
+        return next((key for key in valid_keys if short_hash(key.hash) == session.ground), None)
 
     def _is_locked(self, name: str) -> bool:
-        """Return whether a user of the provider is locked out, in whatever case the provider writes the name."""
+        """Return True if an SSO user is locked out. The comparison ignores case."""
         oidc = self._settings.config.ui.oidc
         return oidc is not None and name.casefold() in map(str.casefold, oidc.locked_users)
 
@@ -257,17 +275,17 @@ class Sessions:
         if oidc is None:
             return None
         text = repr(oidc)
-        for new in (", auditor_groups=()", ", groups_separator=''", ", names=()"):  # as in older releases
-            text = text.replace(new, "")
+        for empty_field in (", auditor_groups=()", ", groups_separator=''", ", names=()"):  # as in older releases
+            text = text.replace(empty_field, "")
         return text
 
     async def _sealing_key(self) -> bytes:
         return await self._read() if self._key is None else self._key
 
     async def _read(self) -> bytes:
-        known = self._key
+        previous_key = self._key
         async with self._turn:
-            if self._key is None or self._key is known:  # else another task has just read it
+            if self._key is None or self._key is previous_key:  # else another task has just read it
                 with in_time():
                     await self.ended.learn()
                     self._key = await read_or_make(
@@ -277,6 +295,7 @@ class Sessions:
 
 
 def _usable(key: str) -> bytes:
+    """Return the key as bytes, or empty bytes if it is not a valid Fernet key."""
     try:
         Fernet(key.encode())
     except ValueError:
@@ -284,77 +303,86 @@ def _usable(key: str) -> bytes:
     return key.encode()
 
 
-_MOST_TOLD = 1000  # in that fact, which takes at most 64 KiB
-_GLANCE = 2.0  # seconds for storage to answer while somebody logs out
+_MOST_TOLD = 1000  # per node: a gossiped value holds at most 64 KiB
+_GLANCE = 2.0
 _AT_ONCE = 8
 _MARK = re.compile(r"[0-9a-f]{32}")  # a digest of a session's ID
 
 
 class EndedSessions:
-    """Sessions that ended before they would have expired: on every node at once, and for good.
+    """Tracks sessions that were logged out before their expiry, on all nodes and across restarts.
 
-    The browser may not have the only copy of its cookie, so the end of a session must outlive all nodes. Storage has an
-    empty record for each, whose name says everything. A node reads these names before it opens its first session.
+    The browser may not have the only copy of its cookie, so a logout must outlive all nodes. Storage has an empty
+    record for each logout, named after the session's expiry time and digest. A node lists these records before it opens
+    its first session.
 
-    Any node can end a session, also without a leader or storage: that is when people need the UI. It tells the others,
-    and keeps on disk what is not stored yet.
+    Any node can revoke a session, even without a leader or storage: that is when users need the UI. The node notifies
+    its peers, and keeps unsaved logouts on disk.
 
-    Enter `following` before use, and call `learn` before the first session is opened.
+    Enter `watch_peer_logouts` before use, and call `load_from_storage` before the first session is opened.
     """
 
     def __init__(self, base: Base) -> None:
-        self._storage, self._ring, self._clock = base.storage, base.ring, base.clock
-        ring, root = base.ring, base.context.settings.common.rootpath_certificate
-        self._shared = Entries(ring, "session-ended/", _read_end, lambda ends: b"%d" % ends)  # as `_ended`
-        self._fact = Fact(ring, "ended-sessions")  # what a node has ended without a leader
+        self._storage = base.storage
+        self._ring = base.ring
+        self._clock = base.clock
+        ring = base.ring
+        root = base.context.settings.common.rootpath_certificate
+        self._shared = Entries(
+            ring, "session-ended/", _read_end, lambda expires_at: b"%d" % expires_at
+        )  # as `_revoked`
+        self._fact = Fact(ring, "ended-sessions")  # the sessions that a node has revoked without a leader
         self._folder = keys.ENDED_SESSION.at(base.prefix)
         name = f"ended-sessions-{quote(ring.name, safe='')}.json"
         self._file = None if root is None else root / ".acme-manager" / name
-        self._ended: dict[str, int] = {}  # by digest; when they would have expired, in Unix milliseconds
-        self._stored: dict[str, int] = {}  # those that `learn` has found
+        self._ended: dict[str, int] = {}  # expiry times in Unix milliseconds, by session digest
+        self._stored: dict[str, int] = {}  # the logouts that `load_from_storage` found
         self._unsaved: set[str] = set()
         self._trouble = Told(
             _log,
             "logouts could not be saved to storage; they are in effect, and saving will be retried. Check that "
             "storage is reachable and unsealed",
         )
-        self._told: list[str] = []  # by this node, without a leader
-        self.left = Bell()  # rings when there is something to store
+        self._told: list[str] = []  # digests that this node has announced without a leader
+        self.left = Bell()  # rings when there are logouts to store
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Hear from other nodes while the block runs, and take up what an earlier process has left on disk."""
+        """Load unsaved logouts from disk, and receive logouts from other nodes while the block runs."""
         self._load()
         with self._fact.watched_by(self._heard):
             yield
 
     def __contains__(self, session: Session) -> bool:
-        mark = short_hash(session.id)
-        return mark in self._ended or self._shared.get(mark) is not None
+        digest = short_hash(session.id)
+        return digest in self._ended or self._shared.get(digest) is not None
 
     @property
     def unsaved(self) -> int:
-        """How many of them storage does not have yet."""
+        """The number of logouts that are not in storage yet."""
         return len(self._unsaved)
 
     async def add(self, session: Session) -> None:
-        """End a session. Returns once storage has that, or after a moment: then `settle` tries again."""
-        mark = short_hash(session.id)
-        self._take({mark: milliseconds(session.ends)})
-        self._tell(mark)
+        """Revoke a session on all nodes.
+
+        Returns once the logout is stored, or after a short timeout; `sync_with_storage` then retries.
+        """
+        digest = short_hash(session.id)
+        self._take({digest: milliseconds(session.ends)})
+        self._tell(digest)
         with trio.move_on_after(_GLANCE), suppress(StorageUnavailable, StorageDenied):
             await self._save()
         if self._unsaved:
             self.left.ring()
 
     async def learn(self) -> None:
-        """Read which sessions have ended from storage. Raises StorageUnavailable, StorageDenied."""
+        """Read the revoked sessions from storage. Raises StorageUnavailable, StorageDenied."""
         self._stored = dict(map(_read_name, await self._storage.list(self._folder)))
         self._ended |= self._stored
         self._unsaved -= self._stored.keys()
 
     async def settle(self) -> None:
-        """Store what `learn` has not found, and remove what is over. Errors of storage are only logged."""
+        """Store unsaved logouts and remove expired ones. Storage errors are only logged."""
         try:
             await self._settle()
             self._trouble.over()
@@ -362,22 +390,25 @@ class EndedSessions:
             self._trouble.say(error, waiting=len(self._unsaved))
 
     async def _settle(self) -> None:
-        before, leads = self._oldest(), self._ring.leads()
-        if leads:  # also what an earlier release has only shared, or an older copy of storage does not have
+        cutoff = self._oldest()
+        is_leader = self._ring.leads()
+        if is_leader:  # include logouts that an earlier release only shared, or that restored storage lacks
             self._take(dict(self._shared.items()))
             self._unsaved |= self._ended.keys() - self._stored.keys()
-        over = {mark: ends for mark, ends in self._ended.items() if ends <= before}
-        self._ended = {mark: ends for mark, ends in self._ended.items() if mark not in over}
-        self._unsaved -= over.keys()
+        expired = {digest: expires_at for digest, expires_at in self._ended.items() if expires_at <= cutoff}
+        self._ended = {digest: expires_at for digest, expires_at in self._ended.items() if digest not in expired}
+        self._unsaved -= expired.keys()
         await self._save()
-        if leads:
-            there = [self._place(mark, ends) for mark, ends in over.items() if mark in self._stored]
-            await together(self._storage.purge, there, at_once=_AT_ONCE)
+        if is_leader:
+            expired_paths = [
+                self._place(digest, expires_at) for digest, expires_at in expired.items() if digest in self._stored
+            ]
+            await together(self._storage.purge, expired_paths, at_once=_AT_ONCE)
 
     async def forget(self) -> None:
-        """As the leader, remove what has expired from the shared map. Raises NotLeader, NoQuorum."""
-        before = self._oldest()
-        await self._shared.tidy(lambda _, ends: ends <= before)
+        """As the leader, remove expired logouts from the shared map. Raises NotLeader, NoQuorum."""
+        cutoff = self._oldest()
+        await self._shared.tidy(lambda _, expires_at: expires_at <= cutoff)
 
     def _oldest(self) -> int:
         return milliseconds(self._clock.passed())
@@ -387,10 +418,10 @@ class EndedSessions:
         self._ended |= ended
 
     def _tell(self, mark: str) -> None:
-        """Tell the other nodes."""
+        """Send a logout to the other nodes: through the shared map on the leader, otherwise by gossip."""
         try:
             self._shared.put(mark, self._ended[mark])
-        except Unavailable:  # only the leader can do that
+        except Unavailable:  # only the leader can write to the shared map
             self._told = [*self._told, mark][-_MOST_TOLD:]
             self._fact.tell(self._text(self._told))
 
@@ -400,17 +431,17 @@ class EndedSessions:
             self.left.ring()
 
     async def _save(self) -> None:
-        """Store what is not stored yet; until that succeeds, it is on disk."""
+        """Write unsaved logouts to storage, and keep any that fail on disk."""
         try:
-            await together(self._store, [(mark, self._ended[mark]) for mark in self._unsaved], at_once=_AT_ONCE)
+            await together(self._store, [(digest, self._ended[digest]) for digest in self._unsaved], at_once=_AT_ONCE)
         finally:
             self._spool()
 
     async def _store(self, ended: tuple[str, int]) -> None:
-        mark, ends = ended
-        with suppress(StaleVersion):  # it is there already
-            await self._storage.put(self._place(mark, ends), {"owner": RECORD_OWNER}, expected=0)
-        self._unsaved.discard(mark)
+        digest, expires_at = ended
+        with suppress(StaleVersion):  # already stored
+            await self._storage.put(self._place(digest, expires_at), {"owner": RECORD_OWNER}, expected=0)
+        self._unsaved.discard(digest)
 
     def _place(self, mark: str, ends: int) -> str:
         return f"{self._folder}/{ends}-{mark}"
@@ -448,7 +479,7 @@ class EndedSessions:
             )
 
     def _text(self, marks: Iterable[str]) -> bytes:
-        return msgspec.json.encode({mark: self._ended[mark] for mark in marks if mark in self._ended})
+        return msgspec.json.encode({digest: self._ended[digest] for digest in marks if digest in self._ended})
 
 
 def _read_end(mark: str, value: bytes) -> int:
@@ -458,13 +489,13 @@ def _read_end(mark: str, value: bytes) -> int:
 
 
 def _read_name(path: str) -> tuple[str, int]:
-    ends, _, mark = path.rpartition("/")[2].partition("-")
-    return mark, int(ends) if ends.isdecimal() else 0
+    expires_at, _, digest = path.rpartition("/")[2].partition("-")
+    return digest, int(expires_at) if expires_at.isdecimal() else 0
 
 
 def _read_text(text: bytes, where: str) -> Mapping[str, int]:
     try:
-        found = msgspec.json.decode(text, type=dict[str, int])
+        revocations = msgspec.json.decode(text, type=dict[str, int])
     except ValueError as error:  # written by a node of another version, or damaged
         _log.warning(
             "a stored list of logouts is damaged and was skipped, so web UI sessions that were logged out may be "
@@ -474,4 +505,4 @@ def _read_text(text: bytes, where: str) -> Mapping[str, int]:
             error=str(error),
         )
         return {}
-    return {mark: ends for mark, ends in found.items() if _MARK.fullmatch(mark)}
+    return {digest: expires_at for digest, expires_at in revocations.items() if _MARK.fullmatch(digest)}

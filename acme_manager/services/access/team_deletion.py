@@ -42,6 +42,6 @@ class TeamDeletion:
         for token in self.tokens_of(owner):
             try:
                 await self.tokens.revoke(token.id)
-            except TokenNotFound:  # somebody else was faster
+            except TokenNotFound:  # already revoked by another request
                 continue
             on_revoked(token)

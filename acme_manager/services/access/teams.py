@@ -25,7 +25,7 @@ from acme_manager.storage.records import Records
 
 @attrs.frozen(eq=False, repr=False)
 class Teams:
-    """All teams. Every node heeds them; only the leader writes."""
+    """Stores the teams. Every node enforces their limits; only the leader writes."""
 
     base: Base
     owners: Owners
@@ -40,11 +40,11 @@ class Teams:
         return {path.rpartition("/")[2]: team for path, team in (await self._records.all()).items()}
 
     async def load(self) -> None:
-        """As the leader, bring the shared map in line with storage, which gets again what it has lost by going back.
+        """As the leader, update the shared map from storage, after restoring teams that a storage rollback lost.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        async with self._turn:  # who changes one meanwhile would lose that
+        async with self._turn:  # a concurrent change would otherwise be lost
             stored = dict(await self.stored())
             if await self.base.ring.storage.is_behind():
                 for owner, team in {*self.base.state.teams.items()} - stored.items():
@@ -65,7 +65,7 @@ class Teams:
         return team
 
     def rights_of(self, person: Identity, config: OidcConfig) -> LoginRights:
-        """Return what a person may do. Raises LoginDenied, and StillStarting if a team may be missing yet."""
+        """Return an SSO user's rights. Raises LoginDenied, and StillStarting if the teams are not loaded yet."""
         try:
             return rights_of(person, config, dict(self.base.state.teams.items()))
         except LoginDenied:
@@ -73,11 +73,11 @@ class Teams:
             raise
 
     async def put(self, owner: str, team: Team) -> None:
-        """Set what an owner may have. Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied."""
+        """Create or replace a team. Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied."""
         await self.change(owner, lambda _: team)
 
     async def change(self, owner: str, change: Callable[[Team], Team]) -> None:
-        """Change what an owner may have, also while others do. Raises as `put` does."""
+        """Apply a function to a team under the write lock, and store the result. Raises the errors of `save_team`."""
         if self.base.ring.format() < formats.TEAMS:
             raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
         async with self._turn:
@@ -104,7 +104,7 @@ class Teams:
                 )
 
     async def remove(self, owner: str) -> None:
-        """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound, and what `put` raises."""
+        """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound and the errors of `save_team`."""
         self.get(owner)
         async with self._turn:
             await self._records.forget(owner)
@@ -113,17 +113,17 @@ class Teams:
 
 def _check(owner: str, team: Team) -> None:
     check_sizes(team)
-    complaints = Complaints()
-    complaints.collect(keys.check_owner, owner, "owner")
+    errors = Complaints()
+    errors.collect(keys.check_owner, owner, "owner")
     if owner == OWNER:
-        complaints.add("owner", f"invalid 'owner' parameter: '{OWNER}' {RESERVED}")
+        errors.add("owner", f"invalid 'owner' parameter: '{OWNER}' {RESERVED}")
     for field in ("names", "guards"):
         for pattern in getattr(team, field):
-            complaints.collect(check_name_pattern, pattern, field)
-        complaints.collect(check_effort, getattr(team, field), field)
+            errors.collect(check_name_pattern, pattern, field)
+        errors.collect(check_effort, getattr(team, field), field)
     for pattern in team.issuers:
-        complaints.collect(check_issuer_pattern, pattern, "issuers")
+        errors.collect(check_issuer_pattern, pattern, "issuers")
     for field in ("most_certificates", "orders_a_week", "max_token_days"):
         if getattr(team, field) < 0:
-            complaints.add(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
-    complaints.raise_if_any()
+            errors.add(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
+    errors.raise_if_any()

@@ -19,5 +19,5 @@ def params_of(token: Token) -> TokenParams:
 
 
 def with_current_values(params: TokenParams, sent: Collection[str], token: Token) -> TokenParams:
-    """Return `params` with the token's current value in every field that was not `sent`."""
+    """Return `params` with the token's current value in every field that is not in `sent_fields`."""
     return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent})

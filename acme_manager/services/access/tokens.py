@@ -1,4 +1,4 @@
-"""Tokens: issue, look up, authenticate, revoke, and remove once they have expired."""
+"""Creates, looks up, authenticates and revokes API tokens, and removes expired tokens."""
 
 from __future__ import annotations
 
@@ -60,34 +60,40 @@ from acme_manager.util.concurrency import KeyedLocks, aside, together
 
 _log = structlog.get_logger(__name__)
 
-_MANY = 200  # patterns to check in a thread
-# Shorter words can look like a token by chance, and longer ones are something else. Names of hosts have dots.
-# A line of a certificate with a URL in it is the base64 of a text with a colon, like a bearer value.
+_MANY = 200  # more domain patterns are validated in a thread
+# A line of a certificate that contains a URL is the base64 of a text with a colon, like a bearer value.
 _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
+# Shorter words can resemble a token by chance, and longer words are something else. Host names have dots.
 _WORD = re.compile(r"(?<![\w.+/-])[\w+/-]{16,200}={0,2}(?![\w.+/=-])")
-_LONG = 43  # characters that the secret of a token has, and hardly any other word
-_NEW = 5.0  # seconds after which a cluster that still writes an older format has older nodes
+_LONG = 43  # a token's secret is this long, and hardly any other word
+_NEW = 5.0  # a cluster that still writes an older format after this has older nodes
 
 
 class Tokens:
-    """The actions of `/api/v1/token`."""
+    """Manages and authenticates API tokens. Implements the actions of `/api/v1/token`."""
 
     def __init__(self, base: Base, owners: Owners) -> None:
-        self._storage, self._state, self._clock, self._cluster = base.storage, base.state, base.clock, base.ring
-        self._owners, self._settings, self._prefix = owners, base.context.settings, base.token_prefix
-        dated = partial(self.keep, formats.RENEWED_TOKENS)
-        self._writer = TokenWriter(base.storage, base.state, self._prefix, dated)
-        # Storage has no conditional deletion, so operations on the same token take turns.
+        self._storage = base.storage
+        self._state = base.state
+        self._clock = base.clock
+        self._cluster = base.ring
+        self._owners = owners
+        self._settings = base.context.settings
+        self._prefix = base.token_prefix
+        can_store_timestamps = partial(self.keep, formats.RENEWED_TOKENS)
+        self._writer = TokenWriter(base.storage, base.state, self._prefix, can_store_timestamps)
+        # Storage has no conditional deletion, so operations on the same token are serialized.
         self._turns = KeyedLocks()
 
     async def create(
         self, params: TokenParams, certificates: tuple[str, ...] = (), *, by: str = ""
     ) -> tuple[Token, str]:
-        """Create a token; return it and its bearer value, which can't be retrieved again.
+        """Create a token, and return it with its bearer value, which can't be retrieved again.
 
-        With keys of `certificates`, it reaches exactly these. `by` is recorded as its creator.
+        If `certificates` has keys, the token can access exactly these certificates. `by` is recorded as the creator.
 
-        Raises InvalidRequest, Conflict if it is too early for a purpose, and what TokenWriter.write raises.
+        Raises InvalidRequest, Conflict if older nodes can't store a field, and the errors of
+        `TokenWriter.write_with_new_secret`.
         """
         self._state.require_loaded()
         token_id = str(uuid.uuid4())
@@ -97,13 +103,14 @@ class Tokens:
     async def replace(
         self, params: TokenParams, *, sent: Collection[str] = ALL_FIELDS, known: str = "", by: str = ""
     ) -> tuple[Token, str]:
-        """Give a token new rights and a new secret; return it and its bearer value, which is empty with `keep_secret`.
+        """Give a token new rights and a new secret, and return it with its bearer value (empty with `keep_secret`).
 
-        Fields of `params` that were not `sent` keep their current values. Without `duration`, so does the expiry date.
-        `known` is the `mark` of the token that the caller has seen, or its `state`.
+        Fields of `params` that are not in `sent_fields` keep their current values. Without `duration`, so does the
+        expiry date. `expected_version` is the result of `compute_secret_version` or `compute_token_version` that the
+        caller last saw.
 
         Raises TokenNotFound, InvalidRequest, Conflict if the token has been changed meanwhile or would stay expired,
-        and what TokenWriter.write raises.
+        and the errors of `TokenWriter.write_with_new_secret`.
         """
         known = known or mark(self.get(params.id))
         async with self._turns.hold(params.id):
@@ -111,12 +118,12 @@ class Tokens:
             return await self._write(old.id, with_current_values(params, sent, old), old, sent=sent, by=by)
 
     async def rotate(self, token_id: str, *, known: str = "", by: str = "", purpose: str = "") -> tuple[Token, str]:
-        """Give a token a new secret; return it and its bearer value. Its rights and its expiry date stay the same.
+        """Give a token a new secret, and return it with its bearer value. Its rights and expiry date stay the same.
 
-        `known` and `by` are as for `replace`. A `purpose` replaces the current one.
+        `expected_version` and `by` are as for `replace_token`. A `purpose` replaces the current purpose.
 
-        Raises TokenNotFound, Conflict if the token has expired or been changed meanwhile, and what TokenWriter.write
-        raises.
+        Raises TokenNotFound, Conflict if the token has expired or been changed meanwhile, and the errors of
+        `TokenWriter.write_with_new_secret`.
         """
         known = known or mark(self.get(token_id))
         async with self._turns.hold(token_id):
@@ -143,7 +150,7 @@ class Tokens:
         return allowed_days(self._state.team(owner), days)
 
     def default_validity(self, params: TokenParams, days: int, renewable_days: int = 0) -> TokenParams:
-        """Return a request with this `duration` and `renewable_for`, as far as its team and all nodes allow."""
+        """Return `params` with `duration` and `renewable_for` set, as far as the team and all nodes allow."""
         days = self.allowed_days(params.username, days)
         renewable_days = self.allowed_days(params.username, renewable_days)
         is_renewable = renewable_days > days and self.keep(formats.RENEWED_TOKENS)
@@ -166,28 +173,28 @@ class Tokens:
         await self._change(token_id, limits_reading=True)
 
     async def allow_renewal(self, token_id: str, text: str) -> Token:
-        """Let a token's holder renew it for this long from now on; empty: no longer. Return it as it is then.
+        """Allow a token to be renewed for `period` from now, and return the updated token.
 
-        Raises TokenNotFound, InvalidRequest, Conflict if it is too early or has ended, StorageUnavailable,
-        StorageDenied.
+        An empty period disables renewal. Raises TokenNotFound, InvalidRequest, StorageUnavailable, StorageDenied, and
+        Conflict if older nodes can't store renewals or the token has expired.
         """
         await self.require_kept(renewal=bool(text))
         async with self._turns.hold(token_id):
             token, version = await self._stored(token_id)
-            more = renewable_for(text, token.duration)
-            if more and end_of(token.expires) <= self._clock.now():
+            renewal_period = renewable_for(text, token.duration)
+            if renewal_period and end_of(token.expires) <= self._clock.now():
                 raise Conflict(
                     "the token has expired, so it can't be made renewable: select Replace on the Tokens page, or "
                     "send PUT /api/v1/token with a new 'duration'. Then give the new secret to the token's user"
                 )
-            token = allowed(token, None if more is None else self._clock.now() + more)
-            if more is not None:
+            token = allowed(token, None if renewal_period is None else self._clock.now() + renewal_period)
+            if renewal_period is not None:
                 self.check_lifetime(token)
             await self._writer.change(token, version)
             return token
 
     async def extend(self, token_id: str, certificate: Certificate) -> Token:
-        """Let a host's token reach one more certificate; return it as it is then.
+        """Give a host's token access to one more certificate, and return the updated token.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
@@ -198,14 +205,14 @@ class Tokens:
                 token,
                 domains=_joined(token.domains, names),
                 issuers=_joined(token.issuers, issuers),
-                # One of an earlier release goes by names until services/access/enrollment.py has looked at it.
+                # A token from an earlier release matches by name until `HostTokenBinder` has bound it.
                 certificates=_joined(token.certificates, (certificate.key,)) if token.certificates else (),
             )
             await self._writer.change(token, version)
             return token
 
     async def follow(self, token_id: str, certificates: Collection[str]) -> None:
-        """Have a token reach exactly the certificates with these keys. Raises what `extend` raises."""
+        """Limit a token to exactly the certificates with these keys. Raises the errors of `grant_certificate`."""
         await self._change(token_id, certificates=tuple(certificates))
 
     async def _change(self, token_id: str, **facts: Any) -> None:
@@ -214,26 +221,26 @@ class Tokens:
             await self._writer.change(attrs.evolve(token, **facts), version)
 
     async def renew(self, bearer: str) -> tuple[Token, str]:
-        """Give the holder of a token its next secret (domain/token.py); return the token and its bearer value.
+        """Advance a token to its next secret (domain/token.py), and return the token and its bearer value.
 
-        If it is too early, or nobody allows it, these are the old ones. Raises NotAuthenticated, TokenNotFound,
+        Both are unchanged if renewal is not due or not allowed. Raises NotAuthenticated, TokenNotFound,
         StorageUnavailable, StorageDenied, StaleVersion.
         """
         token_id, secret = split_bearer(bearer)
         async with self._turns.hold(token_id):
-            known = self.authenticate(bearer)
+            published = self.authenticate(bearer)
             stored, version = await self._stored(token_id)
-            at = self._clock.now()
-            authenticate(stored, secret, at)
-            token, following = renewed(stored, secret, at)
+            now = self._clock.now()
+            authenticate(stored, secret, now)
+            token, next_secret = renewed(stored, secret, now)
             if token is not stored:
                 await self._writer.change(token, version)
-            elif token.renewal != known.renewal:  # a leader has stopped before it could tell
+            elif token.renewal != published.renewal:  # a leader stopped after storing the renewal, before publishing it
                 self._state.tokens.publish(token.id, token)
-        return token, bearer_value(token_id, following)
+        return token, bearer_value(token_id, next_secret)
 
     def renewal_due(self, token: Token, bearer: str) -> bool:
-        """Return whether whoever has sent this valid bearer value should renew the token."""
+        """Return True if the sender of this valid bearer value should renew the token."""
         return token.renewal is not None and is_due(token, split_bearer(bearer)[1], self._clock.now())
 
     def get(self, token_id: str) -> Token:
@@ -245,18 +252,18 @@ class Tokens:
         return token
 
     async def _stored(self, token_id: str) -> tuple[Token, int]:
-        """Return a token to change, and its version: as storage has it, since somebody may have revoked it there.
+        """Return a token and its version from storage, because it may have been revoked there directly.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
-        known = self.get(token_id)
-        stored, version = await self._writer.stored(known)
-        if stored is None or stored.token_hash != known.token_hash:
+        published = self.get(token_id)
+        stored, version = await self._writer.stored(published)
+        if stored is None or stored.token_hash != published.token_hash:
             raise TokenNotFound(token_id)
         return stored, version
 
     def _seen(self, token_id: str, known: str) -> Token:
-        """Return a token that the caller has seen with this `mark`, if any. Raises TokenNotFound, Conflict."""
+        """Return a token if it matches `expected_version`, or if that is empty. Raises TokenNotFound, Conflict."""
         token = self.get(token_id)
         if known not in {"", mark(token), state(token)}:
             raise Conflict(
@@ -266,21 +273,26 @@ class Tokens:
         return token
 
     def keep(self, format: int) -> bool:
-        """Return whether every node keeps what tokens have since this version of records (domain/formats.py)."""
+        """Return True if every node preserves the token fields of this record format (domain/formats.py)."""
         return self._cluster.format() >= format
 
     async def require_kept(self, *, purpose: bool = False, renewal: bool = False) -> None:
-        """Return once every node keeps what a token is to have. Raises Conflict if that is not soon."""
-        format = formats.RENEWED_TOKENS if renewal else formats.PURPOSES if purpose else formats.FIRST
+        """Wait until every node can store a token's purpose or renewal. Raises Conflict after a short timeout."""
+        if renewal:
+            format = formats.RENEWED_TOKENS
+        elif purpose:
+            format = formats.PURPOSES
+        else:
+            format = formats.FIRST
         with trio.move_on_after(_NEW):
             while not self.keep(format):  # noqa: ASYNC110 a cluster doesn't announce changes
                 await trio.sleep(0.1)
             return
-        what = "made renewable" if renewal else "given a purpose"
-        raise Conflict(f"a token can't be {what} while some nodes run an older release: upgrade all nodes first")
+        change = "made renewable" if renewal else "given a purpose"
+        raise Conflict(f"a token can't be {change} while some nodes run an older release: upgrade all nodes first")
 
     def purpose_of(self, actor: str) -> str:
-        """Return the purpose of a caller's token, as far as there still is one; `actor` is as in the audit log."""
+        """Return the purpose of an audit log actor's token, or "" if the token no longer exists."""
         token = self._state.tokens.get(actor.removeprefix("token "))
         return token.purpose if token else ""
 
@@ -290,34 +302,34 @@ class Tokens:
         return [token for _, token in self._state.tokens.items()]
 
     async def revoke(self, token_id: str, *, known: str = "") -> None:
-        """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace` does."""
+        """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace_token` does."""
         async with self._turns.hold(token_id):
             self._seen(token_id, known)
             await self._destroy(token_id, await places_of(self._storage, self._prefix, token_id))
 
     def expired(self, *, surely: bool = False) -> Sequence[Token]:
-        """Return expired tokens, which are no longer accepted; `surely`: also if the clock is wrong.
+        """Return the expired tokens, except those without a readable expiry date.
 
-        Those without a readable expiry date are left out.
+        With `allow_for_clock_error`, return only tokens that have expired even if the clock is wrong.
         """
-        at = self._clock.passed() if surely else self._clock.now()
-        return [token for _, token in self._state.tokens.items() if has_expired(token, at)]
+        cutoff = self._clock.passed() if surely else self._clock.now()
+        return [token for _, token in self._state.tokens.items() if has_expired(token, cutoff)]
 
     def reserved(self) -> Sequence[Token]:
-        """Return tokens with a name that new ones can't have."""
+        """Return the tokens whose owner name is reserved for the server, which new tokens can't have."""
         return [token for _, token in self._state.tokens.items() if token.username == OWNER]
 
     async def remove_expired(self, token_id: str) -> bool:
-        """As the leader, destroy an expired token, as `revoke` does. Raises StorageUnavailable, StorageDenied.
+        """As the leader, destroy an expired token and its history. Raises StorageUnavailable, StorageDenied.
 
-        Storage decides: returns False if it has a newer token there by now, or something that can't be read.
+        Storage is authoritative: returns False if it holds a newer token by now, or an unreadable record.
         """
         async with self._turns.hold(token_id):
             if self._state.tokens.get(token_id) is None:
                 return False
-            places = await places_of(self._storage, self._prefix, token_id)
-            value = (await self._storage.get(places[0])).value if places else None
-            if value is None:  # somebody has deleted it, and may undelete it
+            paths = await places_of(self._storage, self._prefix, token_id)
+            value = (await self._storage.get(paths[0])).value if paths else None
+            if value is None:  # soft-deleted in storage, and may be undeleted
                 self._state.tokens.withdraw(token_id)
                 return True
             try:
@@ -331,12 +343,12 @@ class Tokens:
                 )
                 return False
             if not has_expired(stored, self._clock.passed()):
-                return False  # replaced behind our back: the reconciler will publish it
-            await self._destroy(token_id, places)
+                return False  # replaced directly in storage: the reconciler will publish it
+            await self._destroy(token_id, paths)
             return True
 
     async def settle(self) -> None:
-        """As the leader, undo writes of which the outcome is not known. Raises StorageUnavailable, StorageDenied."""
+        """As the leader, roll back writes with an unknown outcome. Raises StorageUnavailable, StorageDenied."""
         for token_id in tuple(self._writer.doubtful):
             async with self._turns.hold(token_id):
                 if token_id in self._writer.doubtful:
@@ -354,10 +366,10 @@ class Tokens:
         return token
 
     def check_api_key(self, text: str) -> ApiKey:
-        """Return the administrators' key that this is. Raises NotAuthenticated."""
-        readings = (text, unwrapped(text), f"{text}\n")  # `echo` adds a line break to the key that is hashed
+        """Return the administrator API key that matches `text`. Raises NotAuthenticated."""
+        variants = (text, unwrapped(text), f"{text}\n")  # `echo` adds a line break to the key that is hashed
         for key in self._settings.administrators(self._clock.now()):
-            if any(matches_hash(one, key.hash) for one in readings):
+            if any(matches_hash(variant, key.hash) for variant in variants):
                 return key
         raise NotAuthenticated("API Key not valid")
 
@@ -378,15 +390,15 @@ class Tokens:
         return any(digest in token.hashes for _, token in self._state.tokens.items())
 
     def refuse_credentials(self, value: object, where: str) -> None:
-        """Raise InvalidRequest if a credential is in a text that somebody sent as `where`, or in one of several."""
+        """Raise InvalidRequest if the value of a request field (a text or a tuple of texts) contains a credential."""
         texts = value if isinstance(value, tuple) else (value,)
         searched = [_PEM_CERTIFICATE.sub("", text) for text in texts if isinstance(text, str)]
         if any(self.is_credential(word) for text in searched for word in _WORD.findall(text)):
-            told = (
+            reason = (
                 "the value contains an API key, a token or an enrollment code, which other users could read. Remove "
                 "the secret from the request, and rotate the secret if anyone has seen it"
             )
-            raise InvalidRequest(f"invalid '{where}' parameter: {told}", where)
+            raise InvalidRequest(f"invalid '{where}' parameter: {reason}", where)
 
     async def _write(
         self,
@@ -401,16 +413,16 @@ class Tokens:
         params = attrs.evolve(
             params,
             domains=bare_patterns(params.domains),
-            issuers=tuple(one.strip() for one in params.issuers),
+            issuers=tuple(issuer.strip() for issuer in params.issuers),
             purpose=params.purpose.strip(),
         )
-        terms = await aside(len(params.domains) > _MANY, check_token_params, params)
-        if old is None or old.username != params.username:  # earlier versions accepted it
+        validity = await aside(len(params.domains) > _MANY, check_token_params, params)
+        if old is None or old.username != params.username:  # earlier releases accepted such owner names
             keys.check_owner(params.username, "username")
             if params.username == OWNER:
                 raise InvalidRequest(f"invalid 'username' parameter: '{OWNER}' {RESERVED}", "username")
         self._owners.check_new(params.username, "username", besides=token_id)
-        await self.require_kept(purpose=bool(params.purpose), renewal=terms.renewable is not None)
+        await self.require_kept(purpose=bool(params.purpose), renewal=validity.renewable is not None)
         if Scope.REPORT in params.scope and not self.keep(formats.SIGHTINGS):
             raise Conflict(
                 f"a token can't have the scope '{Scope.REPORT}' while some nodes run an older release: upgrade all "
@@ -418,15 +430,16 @@ class Tokens:
             )
         if old and (old.username, old.domains, old.issuers) == (params.username, params.domains, params.issuers):
             certificates = old.certificates
-        at, secret = self._clock.now(), make_secret()
+        now = self._clock.now()
+        secret = make_secret()
         token = Token(
             id=token_id,
             token_hash=hash_secret(secret),
             username=params.username,
-            scope=tuple(Scope(one) for one in params.scope),
-            expires=expiry_text(None if terms.lifetime is None else at + terms.lifetime),
+            scope=tuple(Scope(scope) for scope in params.scope),
+            expires=expiry_text(None if validity.lifetime is None else now + validity.lifetime),
             duration=params.duration,
-            updated_at=milliseconds(at),
+            updated_at=milliseconds(now),
             rate_limit_window=params.rate_limit_window,
             rate_limit_max_requests=params.rate_limit_max_requests,
             domains=params.domains,
@@ -436,21 +449,21 @@ class Tokens:
             created_by=self._creator(by),
         )
         if token.write_access.limited:  # an old agent would take hidden certificates for deleted ones
-            limits = old is None or old.limits_reading or not old.write_access.limited
-            token = attrs.evolve(token, limits_reading=limits)
+            limits_reading = old is None or old.limits_reading or not old.write_access.limited
+            token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
             stored, version = await self._stored(token_id)
             token = attrs.evolve(token, **{name: getattr(stored, name) for name in _OF_SECRET})
             await self._writer.change(token, version)
             return token, ""
-        token = self._with_validity(token, old, sent, None if terms.renewable is None else at + terms.renewable)
+        token = self._with_validity(token, old, sent, None if validity.renewable is None else now + validity.renewable)
         await self._writer.write(token, old)
         return token, bearer_value(token_id, secret)
 
     def _with_validity(
         self, token: Token, old: Token | None, sent: Collection[str], renewable_until: datetime | None
     ) -> Token:
-        """Return a token with the expiry date and renewal that the request has `sent`, or else with those of `old`.
+        """Return a token with the expiry date and renewal from the request if they were sent, or else from `old`.
 
         Raises Conflict if the token would stay expired, and InvalidRequest if it would exceed its team's limit.
         """
@@ -466,30 +479,33 @@ class Tokens:
         return token
 
     async def _destroy(self, token_id: str, places: Sequence[str]) -> None:
-        """Purge all secrets of a token: an older one that is left would be valid again. So the latest one goes last."""
+        """Purge all stored copies of a token. The newest goes last, or an older copy could become valid again."""
         for key in reversed(places):
             await self._storage.purge(key)
         self._state.tokens.withdraw(token_id)
 
 
 def mark(token: Token) -> str:
-    """Return a text that changes whenever a token gets a new secret, and says nothing about it."""
+    """Return a digest that changes whenever a token gets a new secret, and reveals nothing about the secret."""
     return hashlib.sha256(token.token_hash.encode()).hexdigest()[:16]
 
 
 def state(token: Token) -> str:
-    """Return a text that also changes with what people can choose for a token."""
+    """Return a digest that changes with a token's secret or any of its editable settings."""
     return f"{mark(token)}{hashlib.sha256(repr(facts_of(token)).encode()).hexdigest()[:16]}"
 
 
 def patterns_of(certificate: Certificate) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the names and issuers of a token that is to reach one certificate, and nothing else below a wildcard."""
-    names = tuple(str(one).replace("*", "[*]") for one in certificate.identifiers)
+    """Return the name and issuer patterns for a token that may access one certificate.
+
+    Wildcards are escaped, so the patterns match no other names below a wildcard.
+    """
+    names = tuple(str(identifier).replace("*", "[*]") for identifier in certificate.identifiers)
     return names, (certificate.issuer,)
 
 
 def facts_of(token: Token) -> Mapping[str, Any]:
-    """Return what people can choose for a token, for the audit log."""
+    """Return a token's editable settings, for the audit log."""
     return {
         "owner": token.username,
         "purpose": token.purpose,
@@ -507,49 +523,57 @@ def _joined(known: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*known, *more)))
 
 
-_OF_SECRET = ("token_hash", "username", "expires", "duration", "updated_at", "renewal", "created_by")  # stay with it
-_PURPOSE = 100  # characters
+_OF_SECRET = (
+    "token_hash",
+    "username",
+    "expires",
+    "duration",
+    "updated_at",
+    "renewal",
+    "created_by",
+)  # unchanged with `keep_secret`
+_PURPOSE = 100
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """How long a token lasts, and for how long its holder may renew it. None: for ever, and not at all."""
+    """A token's lifetime (None: unlimited), and the period in which it may be renewed (None: not renewable)."""
 
     lifetime: timedelta | None
     renewable: timedelta | None
 
 
 def check_token_params(params: TokenParams) -> Terms:
-    """Return the requested terms. Raises InvalidRequest."""
+    """Validate a token request, and return the requested validity. Raises InvalidRequest."""
     check_sizes(params)
-    complaints = Complaints()
+    errors = Complaints()
     if params.username:
-        complaints.collect(keys.token_key, "", params.username, "id")
+        errors.collect(keys.token_key, "", params.username, "id")
     else:
-        complaints.add("username", "missing/empty 'username' parameter")
+        errors.add("username", "missing/empty 'username' parameter")
     if not params.scope:
-        complaints.add("scope", "missing/empty 'scope' parameter")
-    for one in params.scope:
-        if one not in set(Scope):
-            complaints.add("scope", f"invalid scope value '{one}', must be in [create read update delete]")
+        errors.add("scope", "missing/empty 'scope' parameter")
+    for scope in params.scope:
+        if scope not in set(Scope):
+            errors.add("scope", f"invalid scope value '{scope}', must be in [create read update delete]")
     if len(params.purpose) > _PURPOSE or not params.purpose.isprintable():
-        complaints.add("purpose", f"'purpose' must be one line with at most {_PURPOSE} characters")
-    complaints.collect(_check_window, params.rate_limit_window)
+        errors.add("purpose", f"'purpose' must be one line with at most {_PURPOSE} characters")
+    errors.collect(_check_window, params.rate_limit_window)
     if params.rate_limit_max_requests < 0:
-        complaints.add("rate_limit_max_requests", "rate_limit_max_requests must be non-negative")
+        errors.add("rate_limit_max_requests", "rate_limit_max_requests must be non-negative")
     for pattern in params.domains:
-        complaints.collect(check_name_pattern, pattern, "domains")
+        errors.collect(check_name_pattern, pattern, "domains")
     for pattern in params.issuers:
-        complaints.collect(check_issuer_pattern, pattern, "issuers")
-    complaints.collect(check_effort, params.domains, "domains")
-    complaints.collect(check_effort, params.issuers, "issuers")
-    lifetime = complaints.collect(_lifetime, params.duration)
-    renewable = complaints.collect(renewable_for, params.renewable_for, params.duration)
+        errors.collect(check_issuer_pattern, pattern, "issuers")
+    errors.collect(check_effort, params.domains, "domains")
+    errors.collect(check_effort, params.issuers, "issuers")
+    lifetime = errors.collect(_lifetime, params.duration)
+    renewable = errors.collect(renewable_for, params.renewable_for, params.duration)
     if lifetime and renewable and renewable <= lifetime:
-        complaints.add(
+        errors.add(
             "renewable_for",
             "'renewable_for' must be longer than 'duration': increase it, or omit it for a token that is not renewable",
         )
-    complaints.raise_if_any()
+    errors.raise_if_any()
     return Terms(lifetime, renewable)
 
 
@@ -558,17 +582,17 @@ def renewable_for(text: str, duration: str) -> timedelta | None:
 
     Raises InvalidRequest.
     """
-    where = "renewable_for"
+    field = "renewable_for"
     if not text:
         return None
     if not duration:
         raise InvalidRequest(
-            "a token that never expires can't be renewed: set 'duration', or omit 'renewable_for'", where
+            "a token that never expires can't be renewed: set 'duration', or omit 'renewable_for'", field
         )
     try:
         return timedelta(seconds=parse_prometheus_duration(text))
     except (ValueError, OverflowError) as error:
-        raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", where) from error
+        raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", field) from error
 
 
 def _check_window(window: str) -> None:
@@ -590,15 +614,17 @@ _AT_ONCE = 4
 
 
 class TokenExpiry:
-    """Removes expired tokens everywhere.
+    """Reports expired tokens and removes them from the cluster.
 
-    They are refused from the moment they expire. Every node reports them; a day later, as the clock may be wrong, the
-    leader destroys them in storage and removes them from the shared map. So it does at once with tokens whose secret
-    nobody has (token_writer.py).
+    Tokens are refused from the moment they expire, and every node reports them. A day later (the clock may be wrong),
+    the leader destroys them in storage and removes them from the shared map. Tokens whose secret never reached the
+    caller are rolled back immediately (token_writer.py).
     """
 
     def __init__(self, tokens: Tokens, cluster: Cluster, registry: CollectorRegistry, audit: Audit) -> None:
-        self._tokens, self._cluster, self._audit = tokens, cluster, audit
+        self._tokens = tokens
+        self._cluster = cluster
+        self._audit = audit
         self._reported: frozenset[str] = frozenset()
         self._misnamed: frozenset[str] = frozenset()
         self._there = Gauge(
@@ -619,9 +645,10 @@ class TokenExpiry:
         )
 
     async def look(self) -> None:
-        """Report expired tokens, and as the leader remove them. One that can't be removed does not block the others.
+        """Report expired tokens and, as the leader, remove them.
 
-        The first error is raised at the end: StorageUnavailable, StorageDenied, OutcomeUnknown.
+        A failed removal does not block the others. The first error is raised at the end: StorageUnavailable,
+        StorageDenied, OutcomeUnknown.
         """
         self._report_reserved()
         expired = self._tokens.expired()
@@ -636,9 +663,9 @@ class TokenExpiry:
                 )
         self._reported = frozenset(token.id for token in expired)
         if self._cluster.leads():
-            over = self._tokens.expired(surely=True)
-            found = [await self._settle(), *await together(self._remove, over, at_once=_AT_ONCE)]
-            errors = [error for error in found if error is not None]
+            removable = self._tokens.expired(surely=True)
+            results = [await self._settle(), *await together(self._remove, removable, at_once=_AT_ONCE)]
+            errors = [error for error in results if error is not None]
             self._there.set(len(self._tokens.expired()))
             if errors:
                 raise errors[0]
@@ -646,18 +673,18 @@ class TokenExpiry:
             self._there.set(len(expired))
 
     def _report_reserved(self) -> None:
-        """Report tokens that earlier releases have given the name of this server's own certificates."""
-        found = {token.id: token for token in self._tokens.reserved()}
-        for id in found.keys() - self._misnamed:
+        """Report tokens that earlier releases created with the owner name of the server's own certificates."""
+        tokens_by_id = {token.id: token for token in self._tokens.reserved()}
+        for token_id in tokens_by_id.keys() - self._misnamed:
             _log.error(
                 "token uses the owner name that is reserved for the server's own certificates. The token can't access "
                 "these certificates now, but may have read their keys in an earlier release. Replace it with a token "
                 f"of another owner, and renew all certificates of '{OWNER}'",
-                id=id,
-                username=found[id].username,
+                id=token_id,
+                username=tokens_by_id[token_id].username,
             )
-        self._misnamed = frozenset(found)
-        self._reserved.set(len(found))
+        self._misnamed = frozenset(tokens_by_id)
+        self._reserved.set(len(tokens_by_id))
 
     async def _settle(self) -> AcmeManagerError | None:
         try:

@@ -1,4 +1,4 @@
-"""Makes the parts of this package, and says what a node does with them by itself."""
+"""Builds the access services and registers their background tasks."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from acme_manager.services.access.tokens import TokenExpiry, Tokens
 from acme_manager.services.audit.log import Audit
 from acme_manager.services.runtime.dependencies import Base
 
-_KEYS_INTERVAL = 30.0  # seconds; a run reads one record
-_HOSTS_INTERVAL = 3600.0  # seconds; mostly there is nothing to do
+_KEYS_INTERVAL = 30.0  # a run reads one record
+_HOSTS_INTERVAL = 3600.0  # most runs have nothing to do
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class AccessServices:
-    """Who may do what."""
+    """The services for authentication and authorization."""
 
     owners: Owners
     approvals: Approvals
@@ -41,25 +41,31 @@ class AccessServices:
 
 
 def make_access(base: Base, audit: Audit) -> AccessServices:
-    """Make what lets people and programs in."""
-    context, storage, ring, state, duties = base.context, base.storage, base.ring, base.state, base.duties
-    settings, clock = context.settings, context.clock
+    """Build the access services and register their background tasks."""
+    context = base.context
+    storage = base.storage
+    ring = base.ring
+    state = base.state
+    tasks = base.duties
+    settings = context.settings
+    clock = context.clock
     owners = Owners(state, settings)
-    teams, tokens = Teams(base, owners), Tokens(base, owners)
+    teams = Teams(base, owners)
+    tokens = Tokens(base, owners)
     approvals = Approvals(base, teams)
     sessions = Sessions(base, tokens)
-    expiry = TokenExpiry(tokens, ring, context.registry, audit)
-    host_tokens = HostTokens(base=base, tokens=tokens)
-    api_keys = KeyChanges(base, audit)
+    token_cleaner = TokenExpiry(tokens, ring, context.registry, audit)
+    host_token_binder = HostTokens(base=base, tokens=tokens)
+    api_key_auditor = KeyChanges(base, audit)
 
-    duties.follow(sessions.ended.following)
-    duties.always.run(duties.once_loaded(sessions.run))
-    duties.always.every(context.flags.check_token_interval, "token expiry", expiry.look)
-    duties.leading.every(_KEYS_INTERVAL, "API keys", api_keys.run_once)
-    duties.leading.every(_HOSTS_INTERVAL, "tokens of hosts", host_tokens.run_once)
-    duties.upkeep += (sessions.ended.forget, approvals.remove_expired)
-    duties.loaders.append(approvals.load)
-    duties.kept.append(LEGACY_PREFIX)
+    tasks.follow(sessions.ended.following)
+    tasks.always.run(tasks.once_loaded(sessions.run))
+    tasks.always.every(context.flags.check_token_interval, "token expiry", token_cleaner.look)
+    tasks.leading.every(_KEYS_INTERVAL, "API keys", api_key_auditor.run_once)
+    tasks.leading.every(_HOSTS_INTERVAL, "tokens of hosts", host_token_binder.run_once)
+    tasks.upkeep += (sessions.ended.forget, approvals.remove_expired)
+    tasks.loaders.append(approvals.load)
+    tasks.kept.append(LEGACY_PREFIX)
     invitations = Invitations(storage=storage, clock=clock, prefix=base.prefix)
     return AccessServices(
         owners=owners,
@@ -72,5 +78,5 @@ def make_access(base: Base, audit: Audit) -> AccessServices:
         oidc=OpenIdProviders(clock),
         invitations=invitations,
         host_codes=HostCodes(invitations=invitations, tokens=tokens, state=state),
-        host_tokens=host_tokens,
+        host_tokens=host_token_binder,
     )

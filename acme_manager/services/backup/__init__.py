@@ -1,1 +1,1 @@
-"""Backups: everything that we have in storage, in one encrypted file, and back."""
+"""Backs up all data in storage to one encrypted file, and restores it."""

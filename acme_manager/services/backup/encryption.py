@@ -1,6 +1,7 @@
-"""The age format (https://age-encryption.org/v1): a stream that only the holders of some private keys can read.
+"""Encrypts and decrypts backup streams in the age format (https://age-encryption.org/v1).
 
-pyrage reads and writes files in a thread. What it reads comes from a Trio task, and what it has decrypted goes to one.
+pyrage reads and writes files in a thread. Its plaintext input comes from a Trio task, and its decrypted output goes to
+a Trio task.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ Identity = Any
 Send = Callable[[bytes], Awaitable[None]]
 
 _CHUNK = 1 << 20
-_NAMED_KIND = re.compile("age1[^1]+1")  # `age1pq1…`; in others, nothing but the beginning has a 1
+_NAMED_KIND = re.compile("age1[^1]+1")  # `age1pq1…`; ordinary keys have only one 1
 _PROTECTED = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
 
 
@@ -33,12 +34,12 @@ def read_recipient(text: str) -> Recipient:
     """Parse a public key of age or SSH. Raises InvalidRequest."""
     text = text.strip()
     if _NAMED_KIND.match(text):
-        other = "post-quantum keys and age plugin keys are not supported. Generate a key with age-keygen, without -pq"
-        raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {other}")
+        reason = "post-quantum keys and age plugin keys are not supported. Generate a key with age-keygen, without -pq"
+        raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {reason}")
     parse = ssh.Recipient.from_str if text.startswith("ssh-") else x25519.Recipient.from_str
     try:
         return parse(text)
-    except pyrage.RecipientError as error:  # its text is left out: somebody may have taken the private key
+    except pyrage.RecipientError as error:  # the input is left out: it may be a private key
         raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {error}") from None
 
 
@@ -58,26 +59,27 @@ def read_identities(content: bytes, passphrase: str = "") -> Sequence[Identity]:
         if content.startswith(b"-----BEGIN"):
             return [ssh.Identity.from_buffer(content)]
         lines = [line.strip() for line in content.decode("utf-8-sig").splitlines()]
-        found = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
+        identities = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
     except pyrage.DecryptError:
         raise InvalidRequest(
             "can't be read with the passphrase in -backup.passphrase-file: check that the passphrase belongs to this "
             "key"
         ) from None
     except (pyrage.IdentityError, UnicodeDecodeError):
-        found = []
-    if not found:
+        identities = []
+    if not identities:
         raise InvalidRequest(
             "must contain an age private key (AGE-SECRET-KEY-1…), or an SSH private key without a passphrase"
         )
-    return found
+    return identities
 
 
 class _Source:
-    """What pyrage reads: the chunks in a channel."""
+    """A file-like object from which pyrage reads the chunks in a Trio channel."""
 
     def __init__(self, chunks: trio.MemoryReceiveChannel[bytes]) -> None:
-        self._chunks, self._chunk = chunks, io.BytesIO()
+        self._chunks = chunks
+        self._chunk = io.BytesIO()
         self.digest = hashlib.sha256()
         self.error: BaseException | None = None
 
@@ -97,10 +99,11 @@ class _Source:
 
 
 class _Target:
-    """What pyrage writes to: passes on large chunks, and the last one when it is flushed."""
+    """A file-like object that buffers pyrage's output, and passes large chunks to a callback."""
 
     def __init__(self, take: Callable[[bytes], object]) -> None:
-        self._take, self._chunk = take, bytearray()
+        self._take = take
+        self._chunk = bytearray()
         self.error: BaseException | None = None
 
     def write(self, data: bytes) -> int:
@@ -119,29 +122,34 @@ class _Target:
 
 
 async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Callable[[Send], Awaitable[None]]) -> None:
-    """Encrypt what `produce` sends, then read the file again and compare. Raises OSError, and what `produce` does.
+    """Encrypt the chunks that `produce` sends into a file, then verify the file by decrypting it.
 
-    The file is also encrypted for a key that exists only in this process, or nobody here could read it again.
+    For the verification, the file is also encrypted for a key that exists only in this process. Raises OSError, and the
+    errors of `produce`.
     """
-    witness, digest = x25519.Identity.generate(), hashlib.sha256()
+    verification_key = x25519.Identity.generate()
+    digest = hashlib.sha256()
     send, receive = trio.open_memory_channel[bytes](0)
-    source, target = _Source(receive), _Target(file.write)
+    source = _Source(receive)
+    target = _Target(file.write)
 
-    async def write() -> None:
+    async def encrypt_in_thread() -> None:
         try:
-            await trio.to_thread.run_sync(pyrage.encrypt_io, source, target, [*recipients, witness.to_public()])
+            await trio.to_thread.run_sync(
+                pyrage.encrypt_io, source, target, [*recipients, verification_key.to_public()]
+            )
         except (pyrage.EncryptError, OSError) as error:
             raise source.error or target.error or error from None
         target.flush()
 
     with lone_error():
         async with trio.open_nursery() as nursery, send:
-            nursery.start_soon(write)
+            nursery.start_soon(encrypt_in_thread)
             await produce(send.send)
     file.flush()
     file.seek(0)
     try:
-        await trio.to_thread.run_sync(_decrypt, file, [witness], digest.update)
+        await trio.to_thread.run_sync(_decrypt, file, [verification_key], digest.update)
     except BackupInvalid as error:
         raise OSError(f"the backup file can't be read back for verification: {error}") from None
     if digest.digest() != source.digest.digest():
@@ -151,8 +159,11 @@ async def encrypt(file: BinaryIO, recipients: Sequence[Recipient], produce: Call
 
 
 async def decrypt(file: BinaryIO, identities: Sequence[Identity], take: Send) -> None:
-    """Pass on a file's content. Raises BackupInvalid, for a file that was cut off at the end, and OSError."""
-    await trio.to_thread.run_sync(_decrypt, file, identities, lambda piece: trio.from_thread.run(take, piece))
+    """Decrypt a file, and pass its content to `on_chunk`.
+
+    Raises OSError, and BackupInvalid for a wrong key or a damaged or truncated file.
+    """
+    await trio.to_thread.run_sync(_decrypt, file, identities, lambda chunk: trio.from_thread.run(take, chunk))
 
 
 def _decrypt(file: BinaryIO, identities: Sequence[Identity], take: Callable[[bytes], object]) -> None:

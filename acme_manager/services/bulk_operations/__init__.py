@@ -1,1 +1,1 @@
-"""Operations that replace, renew or revoke many certificates at once."""
+"""Bulk operations, which replace, renew or revoke many certificates at once."""

@@ -1,10 +1,10 @@
-"""The actions of `/api/v1/operations`: preview, start, pause, resume and abort operations on many certificates.
+"""Implements `/api/v1/operations`: previews, starts, pauses, resumes and aborts bulk operations.
 
-A record is stored with check-and-set, and copied to the shared map for every node to see. The leader carries it out
+A record is stored with check-and-set, and copied to the shared map for every node to see. The leader executes it
 (services/bulk_operations/runs.py).
 
-New labels or owners are the exception: nothing is ordered, so callers wait, and no record is needed. What is left when
-the time is up, or a leader dies, is changed by the same request again.
+Changes of labels or owners are the exception: nothing is ordered, so callers wait, and no record is needed. If the
+request times out or the leader fails, repeating the request changes the remaining certificates.
 """
 
 from __future__ import annotations
@@ -65,15 +65,16 @@ from acme_manager.util.concurrency import aside, together
 _log = structlog.get_logger(__name__)
 
 _MOST_OPEN = 20
-_KEPT = 50  # finished or aborted ones
-_PATIENCE = 30.0  # seconds
-_MANY = 1000  # serials and names to read in a thread
-_DAY, _MOST_DAYS = 86_400_000, 90  # milliseconds; who has more time can leave it to renewals
+_KEPT = 50  # finished or aborted; drills and emergencies are counted separately
+_PATIENCE = 30.0
+_MANY = 1000  # more serials and names are parsed in a thread
+_DAY = 86_400_000
+_MOST_DAYS = 90  # over a longer period, regular renewals do the job
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Operations:
-    """All operations. Every node answers reads; only the leader writes."""
+    """Manages bulk operations. Every node answers reads; only the leader writes."""
 
     base: Base
     previewing: Previewing
@@ -84,14 +85,14 @@ class Operations:
         init=False,
     )
     _one_at_a_time: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-    _unsettled: set[str] = attrs.field(factory=set, init=False)  # what storage may have although it was not started
+    _unsettled: set[str] = attrs.field(factory=set, init=False)  # may be stored, but never started
 
     @property
     def _records(self) -> Records[Operation]:
         return self.base.records(keys.OPERATION, Operation)
 
     async def settle(self) -> None:
-        """Have storage know what has not been started, as soon as it answers again."""
+        """Record in storage that operations with an unconfirmed start were aborted, once storage responds again."""
         if self._unsettled:
             with suppress(StorageUnavailable):
                 async with self._one_at_a_time:
@@ -99,39 +100,42 @@ class Operations:
                     self._unsettled.clear()
 
     async def load(self) -> None:
-        """As a new leader, bring the shared map in line with storage. Raises StorageUnavailable, StorageDenied."""
-        found = {one.id: one for one in (await self._records.all()).values()}
-        for id in {*found, *self.base.state.operations.keys()}:
-            known = self.base.state.operations.get(id)
-            latest = self._latest(found.get(id), known)
+        """As a new leader, reconcile the shared map with storage. Raises StorageUnavailable, StorageDenied."""
+        stored = {operation.id: operation for operation in (await self._records.all()).values()}
+        for operation_id in {*stored, *self.base.state.operations.keys()}:
+            published = self.base.state.operations.get(operation_id)
+            latest = self._latest(stored.get(operation_id), published)
             if latest is None:
-                self.base.state.operations.withdraw(id)
-            elif latest is known:
-                await self._records.put(latest, id)
-            elif latest != known:
+                self.base.state.operations.withdraw(operation_id)
+            elif latest is published:
+                await self._records.put(latest, operation_id)
+            elif latest != published:
                 self.base.state.publish_operation(latest)
 
     @staticmethod
     def _latest(stored: Operation | None, known: Operation | None) -> Operation | None:
-        """Return an operation as it was left: where storage went back in time, as the nodes know it.
+        """Return the stored operation, or the published one if storage was rolled back.
 
-        Otherwise, one that was stopped would begin again, and nobody could stop one that was started since.
+        Otherwise a stopped operation would start again, and an operation started since could not be stopped.
         """
-        back = known is not None and (stored.since < known.since if stored else not known.state.over)
-        return known if back else stored
+        if known is None:
+            return stored
+        was_rolled_back = stored.since < known.since if stored else not known.state.over
+        return known if was_rolled_back else stored
 
     def list(self) -> Sequence[Operation]:
         """Return all operations, newest first."""
         self.base.state.require_loaded()
-        return sorted((one for _, one in self.base.state.operations.items()), key=lambda one: -_number(one.id))
+        operations = (operation for _, operation in self.base.state.operations.items())
+        return sorted(operations, key=lambda operation: -_number(operation.id))
 
     def get(self, id: str) -> Operation:
         """Return an operation. Raises OperationNotFound."""
         self.base.state.require_loaded()
-        found = self.base.state.operations.get(id)
-        if found is None:
+        operation = self.base.state.operations.get(id)
+        if operation is None:
             raise OperationNotFound(id)
-        return found
+        return operation
 
     async def progress(self, operation: Operation) -> OperationProgress:
         """Return the progress of an operation."""
@@ -151,19 +155,25 @@ class Operations:
         self.base.state.require_loaded()
         if params.share:
             raise InvalidRequest("'share' is only allowed for operations that replace certificates", "share")
-        state, selector, now = self.base.state, await self._selector(params), milliseconds(self.base.clock.now())
-        return [one async for one in state.certificates.each() if selector.matches(one, state.renewal(one), now)]
+        state = self.base.state
+        selector = await self._selector(params)
+        now = milliseconds(self.base.clock.now())
+        return [
+            certificate
+            async for certificate in state.certificates.each()
+            if selector.matches(certificate, state.renewal(certificate), now)
+        ]
 
     async def survey(self, kind: OperationKind, params: OperationParams, created_by: str = "") -> Survey:
-        """Return what an operation would concern if it started now. Raises InvalidRequest."""
+        """Return a tracker of the certificates that an operation would affect now. Raises InvalidRequest."""
         self.base.state.require_loaded()
         return await Survey.of(self.base.state, await self._wanted(kind, params, created_by), self.base.clock)
 
     async def readers(self, kind: OperationKind, params: OperationParams) -> Sequence[Token]:
-        """Return who can read the new keys, if these replace some that others know. Raises InvalidRequest."""
-        found = await (await self.survey(kind, params)).readers()
-        check_ending(params.end_tokens, found)
-        return found
+        """Return the tokens that can read the new keys, if these replace compromised keys. Raises InvalidRequest."""
+        tokens = await (await self.survey(kind, params)).readers()
+        check_ending(params.end_tokens, tokens)
+        return tokens
 
     async def start(
         self,
@@ -173,36 +183,39 @@ class Operations:
         *,
         first: Callable[[], Awaitable[None]] | None = None,
     ) -> Operation:
-        """Start an operation, after what comes `first` once nothing speaks against it.
+        """Validate and start an operation. `before_start` runs after all checks have passed.
 
-        Raises InvalidRequest (also if nothing is selected), Conflict (too many), NotLeader.
+        Raises InvalidRequest (also if nothing is selected), Conflict (too many open operations), NotLeader.
         """
         async with self._one_at_a_time:
             if sum(not running.is_emergency for running in self.base.state.open_operations) >= _MOST_OPEN:
                 raise Conflict(
                     f"{_MOST_OPEN} bulk operations are already in progress: abort one, or wait for one to finish"
                 )
-            survey = await self.survey(kind, params, created_by)
-            wanted, total = survey.operation, len(survey.left)
-            if not total and not wanted.selector.ari:
-                near = "".join(
-                    did_you_mean(one, self.base.state.certificates.owners()) for one in wanted.selector.owners[:1]
+            tracker = await self.survey(kind, params, created_by)
+            draft = tracker.operation
+            total = len(tracker.left)
+            if not total and not draft.selector.ari:
+                suggestion = "".join(
+                    did_you_mean(owner, self.base.state.certificates.owners()) for owner in draft.selector.owners[:1]
                 )
-                why = "; ".join(await survey.unmatched())
-                raise InvalidRequest(f"there is nothing to do for this selection{why and f': {why}'}{near}")
-            survey.check_unique()
-            survey.check_move(self.previewing.authorization)
-            self._check_format(wanted)
+                reasons = "; ".join(await tracker.unmatched())
+                raise InvalidRequest(
+                    f"there is nothing to do for this selection{reasons and f': {reasons}'}{suggestion}"
+                )
+            tracker.check_unique()
+            tracker.check_move(self.previewing.authorization)
+            self._check_format(draft)
             await self.base.ring.confirm()
             if first is not None:
                 await first()
-            operation = await self._add(attrs.evolve(wanted, total=total))
+            operation = await self._add(attrs.evolve(draft, total=total))
         _say("operation started", operation, total=total)
         await self._forget_oldest()
         return operation
 
     async def start_emergency(self, wanted: Operation, first: Callable[[], Awaitable[None]]) -> Operation:
-        """Start a key replacement or a lock-out, after `first`, however many others are in progress.
+        """Run `before_start`, then start a key replacement or lock-out, however many operations are in progress.
 
         Raises NotLeader, StorageUnavailable.
         """
@@ -217,29 +230,29 @@ class Operations:
     async def change(self, id: str, to: OperationState) -> Operation:
         """Pause, resume or abort an operation. Raises OperationNotFound, Conflict, StaleVersion."""
         operation = self.get(id)
-        left = await self.progress(operation) if to is OperationState.ABORTED else None
-        changed = await self._write(id, to, left)
+        progress = await self.progress(operation) if to is OperationState.ABORTED else None
+        changed = await self._write(id, to, progress)
         _say(f"operation {to}", changed)
         return changed
 
     async def finish(self, id: str) -> None:
-        """As the leader, record that nothing is left to do. Raises the same as `change`."""
+        """As the leader, record that an operation is complete. Raises the errors of `change_state`."""
         progress = await self.progress(self.get(id))
         done = await self._write(id, OperationState.DONE, progress)
         _say("operation done", done, removed=done.left, spared=progress.spared, seconds=done.active // 1000)
 
     def _check_format(self, wanted: Operation) -> None:
-        """Raise Conflict for what older nodes could not share, or would undo as leaders."""
-        new = {
+        """Raise Conflict for an operation that older nodes could not share, or would undo as leaders."""
+        required_formats = {
             "moving certificates to another issuer": wanted.kind is OperationKind.MOVE and formats.MOVES,
             "changing the key type": wanted.new_key_type and formats.CALM_OPERATIONS,
             "spreading an operation over days": wanted.until and formats.CALM_OPERATIONS,
             "a drill": wanted.share and formats.CALM_OPERATIONS,
         }
-        for what, format in new.items():
+        for feature, format in required_formats.items():
             if format and self.base.ring.format() < format:
                 raise Conflict(
-                    f"{what} is not possible until every node runs this version of ACME Manager: upgrade the other "
+                    f"{feature} is not possible until every node runs this version of ACME Manager: upgrade the other "
                     "nodes, then retry"
                 )
         if self.base.ring.format() == formats.FIRST and len(msgspec.json.encode(wanted)) > ENTRY // 2:
@@ -249,7 +262,7 @@ class Operations:
             )
 
     async def _add(self, wanted: Operation) -> Operation:
-        number = max((_number(id) for id, _ in self.base.state.operations.items()), default=0) + 1
+        number = max((_number(operation_id) for operation_id, _ in self.base.state.operations.items()), default=0) + 1
         # Once it is in storage, the other nodes must learn of it, even if the caller has disconnected.
         with trio.fail_after(_PATIENCE, shield=True):
             while True:
@@ -258,9 +271,11 @@ class Operations:
                     await self._records.put(operation, operation.id, expected=0)
                 except StaleVersion:  # taken by an operation that the map does not have, or that was removed
                     number += 1
-                except StorageUnavailable:  # it may be there, and whoever leads next would begin it
+                except StorageUnavailable:  # the write may have succeeded, and the next leader would start it
                     self._unsettled.add(operation.id)
-                    aborted = operation.moved_to(OperationState.ABORTED, operation.since + 1)  # which counts as newer
+                    aborted = operation.moved_to(
+                        OperationState.ABORTED, operation.since + 1
+                    )  # + 1 makes it the newer version
                     self.base.state.publish_operation(aborted)
                     raise
                 else:
@@ -271,16 +286,16 @@ class Operations:
         async with self._one_at_a_time:
             await self.base.ring.confirm()
             stored, version = await self._records.get(id)
-            known = self.base.state.operations.get(id)
-            found = self._latest(stored, known)
-            if found is None:
+            published = self.base.state.operations.get(id)
+            current = self._latest(stored, published)
+            if current is None:
                 raise OperationNotFound(id)
-            if found != known:  # storage has made an earlier change without confirming it
-                self.base.state.publish_operation(found)
-                if found.state is to:
-                    return found
+            if current != published:  # storage applied an earlier change without confirming it
+                self.base.state.publish_operation(current)
+                if current.state is to:
+                    return current
             try:
-                changed = found.moved_to(to, milliseconds(self.base.clock.now()))
+                changed = current.moved_to(to, milliseconds(self.base.clock.now()))
             except ValueError as error:
                 raise Conflict(f"the bulk operation can't be {_VERBS[to]}: {error}") from error
             if left is not None:
@@ -293,22 +308,25 @@ class Operations:
             return changed
 
     async def _forget_oldest(self) -> None:
-        over = [one for one in self.list() if one.state.over]
-        drills = [operation for operation in over if operation.share]
-        emergencies = [operation for operation in over if operation.is_emergency]
-        others = [operation for operation in over if not (operation.share or operation.is_emergency)]
+        finished = [operation for operation in self.list() if operation.state.over]
+        drills = [operation for operation in finished if operation.share]
+        emergencies = [operation for operation in finished if operation.is_emergency]
+        others = [operation for operation in finished if not (operation.share or operation.is_emergency)]
         for operation in (*drills[_KEPT:], *emergencies[_KEPT:], *others[_KEPT:]):
             await self._records.forget(operation.id)
             self.base.state.operations.withdraw(operation.id)
 
     async def _selector(self, params: OperationParams) -> Selector:
-        named = attrs.evolve(params, owners=_meant(params.owners, self.base.state.certificates.owners()))
-        return await aside(len(params.serials) + len(params.names) > _MANY, _selector, named)
+        resolved = attrs.evolve(params, owners=_meant(params.owners, self.base.state.certificates.owners()))
+        return await aside(len(params.serials) + len(params.names) > _MANY, _selector, resolved)
 
     async def _wanted(self, kind: OperationKind, params: OperationParams, created_by: str) -> Operation:
-        selector, now = await self._selector(params), milliseconds(self.base.clock.now())
-        latest = max((one.issued_at for one in self.base.state.certificates.records()), default=0)
-        wanted = Operation(
+        selector = await self._selector(params)
+        now = milliseconds(self.base.clock.now())
+        last_issued_at = max(
+            (certificate.issued_at for certificate in self.base.state.certificates.records()), default=0
+        )
+        draft = Operation(
             id="new",
             kind=kind,
             selector=selector,
@@ -321,14 +339,14 @@ class Operations:
             calm=bool(params.days or params.share) and not params.any_time,
             share=params.share,
             created_by=created_by,
-            # All that are there were issued before, whatever clocks said. CAs' windows are compared with the present.
-            started_at=now if selector.ari else max(now, latest + 1),
+            # Covers all existing certificates, even if a clock was ahead. ARI windows are compared with the present.
+            started_at=now if selector.ari else max(now, last_issued_at + 1),
             total=0,
             since=now,
         )
-        if not wanted.share:
-            return wanted
-        return self.drills.drawn(wanted, [*(await Survey.of(self.base.state, wanted, self.base.clock)).left])
+        if not draft.share:
+            return draft
+        return self.drills.drawn(draft, [*(await Survey.of(self.base.state, draft, self.base.clock)).left])
 
     def _target(self, kind: OperationKind, params: OperationParams) -> str:
         """Return the issuer to move certificates to. Raises InvalidRequest."""
@@ -336,10 +354,12 @@ class Operations:
             if params.to:
                 raise InvalidRequest("'to' is only allowed for operations that move certificates", "to")
             return ""
-        known = self.base.context.settings.issuers
-        if params.to not in known:
-            wrong = f"'{params.to}' is not an issuer{did_you_mean(params.to, known)}" if params.to else "none was given"
-            raise InvalidRequest(f"'to' must be one of {', '.join(sorted(known))}: {wrong}", "to")
+        issuers = self.base.context.settings.issuers
+        if params.to not in issuers:
+            reason = (
+                f"'{params.to}' is not an issuer{did_you_mean(params.to, issuers)}" if params.to else "none was given"
+            )
+            raise InvalidRequest(f"'to' must be one of {', '.join(sorted(issuers))}: {reason}", "to")
         return params.to
 
 
@@ -352,17 +372,17 @@ _VERBS = {
 
 
 def _meant(owners: tuple[str, ...], known: AbstractSet[str]) -> tuple[str, ...]:
-    """Return the owners that are selected: with `!anna`, all others. Raises InvalidRequest if that can't be meant."""
-    spared = {one.removeprefix("!") for one in owners if one.startswith("!") and one not in known}
-    if not spared:
+    """Return the selected owners: `!anna` selects all but anna. Raises InvalidRequest for an invalid selection."""
+    excluded = {owner.removeprefix("!") for owner in owners if owner.startswith("!") and owner not in known}
+    if not excluded:
         return owners
-    if len(spared) < len(owners) or not spared < known:
+    if len(excluded) < len(owners) or not excluded < known:
         raise InvalidRequest(
             "invalid 'owners' parameter: list either owners to include or owners to exclude, not both. '!NAME' "
             "excludes an owner. Exclude only owners that have certificates, and leave at least one owner selected",
             "owners",
         )
-    return tuple(sorted(known - spared))
+    return tuple(sorted(known - excluded))
 
 
 def _selector(params: OperationParams) -> Selector:
@@ -372,7 +392,7 @@ def _selector(params: OperationParams) -> Selector:
         issuers=params.issuers,
         owners=params.owners,
         names=params.names,
-        key_types=tuple(one.lower() for one in params.key_types),
+        key_types=tuple(key_type.lower() for key_type in params.key_types),
         serials=tuple(map(typed_serial, params.serials)),
         labels=params.labels,
         ari=params.ari,
@@ -407,15 +427,15 @@ def _number(id: str) -> int:
 
 
 def _say(event: str, operation: Operation, **more: object) -> None:
-    chosen = attrs.asdict(operation.selector, recurse=False, filter=lambda _, value: bool(value))
-    selector = {field: listed(value) if isinstance(value, tuple) else value for field, value in chosen.items()}
-    facts = {"id": operation.id, "kind": operation.kind.value, "selector": selector, "revoke": operation.revoke}
+    criteria = attrs.asdict(operation.selector, recurse=False, filter=lambda _, value: bool(value))
+    selector = {field: listed(value) if isinstance(value, tuple) else value for field, value in criteria.items()}
+    fields = {"id": operation.id, "kind": operation.kind.value, "selector": selector, "revoke": operation.revoke}
     reason = {} if operation.reason is None else {"reason": operation.reason.name}
-    _log.info(event, **facts, **reason, created_by=operation.created_by, **more)
+    _log.info(event, **fields, **reason, created_by=operation.created_by, **more)
 
 
-_AT_ONCE = 8  # records written at a time
-_LIMIT = 15.0  # seconds; callers wait a little longer
+_AT_ONCE = 8
+_LIMIT = 15.0  # callers wait a little longer
 _SHOWN = 10
 
 
@@ -441,22 +461,26 @@ class ChangedMany(msgspec.Struct, frozen=True, kw_only=True):
 async def change_many(
     change: Callable[[Certificate], Awaitable[object]], wanted: Collection[Certificate], *, selected: int
 ) -> ChangedMany:
-    """Change the certificates that need it, of those that were selected. Raises NotLeader, StorageUnavailable."""
-    done, errors = set[str](), dict[str, str]()
+    """Apply a change to certificates concurrently, until a timeout. Raises NotLeader, StorageUnavailable.
 
-    async def one_of_them(one: Certificate) -> None:
+    `selected_count` includes the selected certificates that need no change.
+    """
+    done = set[str]()
+    errors = dict[str, str]()
+
+    async def change_and_record_result(certificate: Certificate) -> None:
         try:
-            await change(one)
-            done.add(one.key)
+            await change(certificate)
+            done.add(certificate.key)
         except CertificateNotFound:
-            done.add(one.key)  # somebody has just deleted it
+            done.add(certificate.key)  # deleted concurrently
         except StorageUnavailable:
             raise
         except AcmeManagerError as error:
-            errors[one.key] = str(error)
+            errors[certificate.key] = str(error)
 
     with trio.move_on_after(_LIMIT):
-        await together(one_of_them, wanted, at_once=_AT_ONCE)
+        await together(change_and_record_result, wanted, at_once=_AT_ONCE)
     return ChangedMany(
         selected=selected,
         changed=len(done),
@@ -468,7 +492,7 @@ async def change_many(
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class QuickChanges:
-    """Changes labels and owners, as the leader."""
+    """Changes the labels and owners of many certificates. Runs on the leader."""
 
     base: Base
     issuing: Issuing
@@ -482,54 +506,60 @@ class QuickChanges:
         if not params.add and not params.remove:
             raise InvalidRequest("specify the labels to 'add' or to 'remove'", "add")
         check_labels(",".join(params.add))
-        found = await self.operations.selected(params)
-        wanted = [one for one in found if relabelled(one.labels, params.add, params.remove) != one.labels]
+        selected = await self.operations.selected(params)
+        to_change = [
+            certificate
+            for certificate in selected
+            if relabelled(certificate.labels, params.add, params.remove) != certificate.labels
+        ]
 
-        async def change(one: Certificate) -> None:
+        async def relabel_certificate(certificate: Certificate) -> None:
             if not params.preview:
-                await self.certificates.relabel(one.id, params.add, params.remove)
+                await self.certificates.relabel(certificate.id, params.add, params.remove)
 
-        return await change_many(change, wanted, selected=len(found))
+        return await change_many(relabel_certificate, to_change, selected=len(selected))
 
     async def transfer(self, params: OperationParams, tell: Callable[[str, str], None]) -> ChangedMany:
-        """Give what is selected to the owner `to`. `tell` gets the old and the new key of each.
+        """Transfer the selected certificates to the owner `params.to`.
 
-        Raises InvalidRequest, NotLeader, StorageUnavailable.
+        `on_transferred` receives each certificate's old and new key. Raises InvalidRequest, NotLeader,
+        StorageUnavailable.
         """
-        known = self.owners.all()
+        owners = self.owners.all()
         if params.to == OWNER:
             raise InvalidRequest(f"invalid 'to' parameter: '{OWNER}' {RESERVED}", "to")
-        if params.to not in known:
-            near = did_you_mean(params.to, known)
+        if params.to not in owners:
+            suggestion = did_you_mean(params.to, owners)
             raise InvalidRequest(
-                f"'to' must name an existing owner: no certificate, token, team or SSO group has this owner{near}",
+                "'to' must name an existing owner: no certificate, token, team or SSO group has this "
+                f"owner{suggestion}",
                 "to",
             )
-        found = await self.operations.selected(params)
-        wanted = [one for one in found if one.owner != params.to]
+        selected = await self.operations.selected(params)
+        to_transfer = [certificate for certificate in selected if certificate.owner != params.to]
         authorization = self.certificates.authorization
 
-        async def change(one: Certificate) -> None:
-            moved = replace(one, owner=params.to)
-            self._check_users(one, params.to)
+        async def check_and_transfer(certificate: Certificate) -> None:
+            moved = replace(certificate, owner=params.to)
+            self._check_users(certificate, params.to)
             authorization.check(administrator_for(params.to), moved)
-            if is_own(one):
+            if is_own(certificate):
                 raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred")
-            if self.base.state.disclosed(one):
+            if self.base.state.disclosed(certificate):
                 raise InvalidRequest(
                     "the certificate's private key was exposed: replace the key first, then transfer the certificate"
                 )
             self.base.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
             if not params.preview:
-                work = partial(self._transfer, one.id, params.to)
+                work = partial(self._transfer, certificate.id, params.to)
                 with authorization.reserve_quota(moved):
-                    transferred = await self.base.jobs.run(one.key, ("transfer", params.to), work)
-                tell(one.key, transferred.key)
+                    transferred = await self.base.jobs.run(certificate.key, ("transfer", params.to), work)
+                tell(certificate.key, transferred.key)
 
-        return await change_many(change, wanted, selected=len(found))
+        return await change_many(check_and_transfer, to_transfer, selected=len(selected))
 
     def _check_users(self, certificate: Certificate, to: str) -> None:
-        """Raise InvalidRequest if somebody would order another one for the old owner, whose token they have."""
+        """Raise InvalidRequest if an agent or ACME client would order the certificate again for the old owner."""
         if certificate.acme_account:
             raise InvalidRequest(
                 "an ACME client renews this certificate, so it can't be transferred. Register that client again with "
@@ -545,32 +575,36 @@ class QuickChanges:
                 )
 
     async def _transfer(self, id: CertificateId, to: str, _job: Job[Certificate]) -> Certificate:
-        """Give a certificate to another owner, with its private key. Nothing is ordered, but its path has the owner.
+        """Move a certificate and its private key to another owner's storage path. Nothing is ordered.
 
-        The old owner keeps nothing by which they could restore or revoke it. The same again ends what was cut off, also
-        if one of the two, or both, were renewed since: the latest stays.
-        Raises CertificateNotFound, Conflict if there is another one, StaleVersion, StorageUnavailable, StorageDenied.
+        The old owner keeps nothing that could restore or revoke the certificate. Repeating the call completes an
+        interrupted transfer, even if either copy was renewed since: the newest copy stays.
+
+        Raises CertificateNotFound, Conflict if the new owner has a different certificate under that name, StaleVersion,
+        StorageUnavailable, StorageDenied.
         """
-        store, orders = self.issuing.store, self.issuing.open_orders
-        new, at = replace(id, owner=to), milliseconds(self.base.clock.now())
+        store = self.issuing.store
+        orders = self.issuing.open_orders
+        new_id = replace(id, owner=to)
+        now = milliseconds(self.base.clock.now())
         async with self.base.jobs.record_locks.hold(id.key):
             stored, _ = await store.read_version(id)
             if stored is None:
                 raise CertificateNotFound(id.key)
-            present = stored.certificate
-            moved = replace(present, owner=to, updated_at=at, others="")
-            there, version = await store.read_version(new)
-            if there is not None and not {*serials_of(there.certificate)} & {*serials_of(present)}:
+            current = stored.certificate
+            moved = replace(current, owner=to, updated_at=now, others="")
+            existing, version = await store.read_version(new_id)
+            if existing is not None and not {*serials_of(existing.certificate)} & {*serials_of(current)}:
                 raise Conflict(
-                    f"a different certificate {new.key} already exists: delete one of the two certificates, then "
+                    f"a different certificate {new_id.key} already exists: delete one of the two certificates, then "
                     "repeat the transfer"
                 )
-            if there is None or there.certificate.issued_at < present.issued_at:
+            if existing is None or existing.certificate.issued_at < current.issued_at:
                 await orders.revocations.hand_over(id, to, serials_of(moved))
                 await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
             else:
-                await orders.revocations.hand_over(id, to, serials_of(there.certificate))
-                store.publish(there)
+                await orders.revocations.hand_over(id, to, serials_of(existing.certificate))
+                store.publish(existing)
             await orders.withdraw(id)
             await store.remove(id)
         return moved

@@ -34,12 +34,15 @@ Preparation = Callable[[], Awaitable[None]]
 
 
 async def _nothing() -> None:
-    """Prepare nothing."""
+    """Do nothing. The default for `before_start`."""
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Emergencies:
-    """Used on the leader. Callers check the rights; all certificates of one call have the same owner."""
+    """Starts emergency key replacements and revocations on the leader.
+
+    Callers check the permissions. All certificates of one call have the same owner.
+    """
 
     base: Base
     operations: Operations
@@ -48,8 +51,8 @@ class Emergencies:
     async def readers(self, certificate: Certificate) -> Sequence[Token]:
         """Return the valid tokens that can read a new key which the server generates for a certificate."""
         operation = self._operation(OperationKind.REPLACE, [certificate], Reason.keyCompromise, "")
-        survey = await Survey.of(self.base.state, operation, self.base.clock)
-        return await survey.readers()
+        tracker = await Survey.of(self.base.state, operation, self.base.clock)
+        return await tracker.readers()
 
     async def replace_keys(
         self,
@@ -60,34 +63,35 @@ class Emergencies:
         limited: bool = False,
         first: Preparation = _nothing,
     ) -> Operation:
-        """Have certificates reissued with new keys, and each old one revoked as soon as its successor is stored.
+        """Reissue certificates with new keys, and revoke each old one as soon as its successor is stored.
 
-        `first` runs once nothing speaks against the operation. If the same operation is running already, it is
-        returned. `limited` applies the limits for callers who are not administrators.
+        `before_start` runs after all checks have passed. If the same operation is already running, it is returned.
+        `enforce_limits` applies the limits for callers who are not administrators.
 
         Raises RateLimited, Conflict, NotLeader, StorageUnavailable.
         """
-        wanted = self._operation(OperationKind.REPLACE, certificates, reason, by)
-        if running := self._running_like(wanted, certificates):
+        draft = self._operation(OperationKind.REPLACE, certificates, reason, by)
+        running = self._running_like(draft, certificates)
+        if running:
             await first()
             return running
         if limited:
-            self._check_limits(wanted)
-        waiting = [certificate for certificate in certificates if certificate.csr]
-        if waiting and reason is not Reason.keyCompromise and self.base.ring.format() < formats.KEY_REPLACEMENTS:
+            self._check_limits(draft)
+        with_host_keys = [certificate for certificate in certificates if certificate.csr]
+        if with_host_keys and reason is not Reason.keyCompromise and self.base.ring.format() < formats.KEY_REPLACEMENTS:
             raise Conflict(
                 "until every node runs this version of ACME Manager, a host's key can be replaced only with the reason"
                 " 'keyCompromise': choose that reason, or upgrade the other nodes"
             )
-        operation = await self.operations.start_emergency(wanted, first)
-        for certificate in waiting:
+        operation = await self.operations.start_emergency(draft, first)
+        for certificate in with_host_keys:
             await self._wake_agents(certificate)
         return operation
 
     async def revoke(self, certificates: Sequence[Certificate], reason: Reason, by: str) -> Operation:
-        """Have certificates revoked and deleted. Raises Conflict, NotLeader, StorageUnavailable."""
-        wanted = self._operation(OperationKind.REVOKE, certificates, reason, by)
-        return await self.operations.start_emergency(wanted, _nothing)
+        """Start an operation that revokes and deletes certificates. Raises Conflict, NotLeader, StorageUnavailable."""
+        draft = self._operation(OperationKind.REVOKE, certificates, reason, by)
+        return await self.operations.start_emergency(draft, _nothing)
 
     def _operation(
         self, kind: OperationKind, certificates: Sequence[Certificate], reason: Reason, by: str
@@ -98,7 +102,7 @@ class Emergencies:
                 " nodes and retry, or use a bulk operation instead"
             )
         now = milliseconds(self.base.clock.now())
-        latest = max(certificate.issued_at for certificate in certificates)
+        last_issued_at = max(certificate.issued_at for certificate in certificates)
         keys = tuple(sorted(certificate.key for certificate in certificates))
         return Operation(
             id="new",
@@ -108,13 +112,13 @@ class Emergencies:
             new_key=kind is OperationKind.REPLACE,
             reason=reason,
             created_by=by,
-            started_at=max(now, latest + 1),  # covers the current certificates even if a clock was ahead
+            started_at=max(now, last_issued_at + 1),  # covers the current certificates even if a clock was ahead
             total=len(keys),
             since=now,
         )
 
     def _running_like(self, wanted: Operation, certificates: Sequence[Certificate]) -> Operation | None:
-        """Return a running operation that does the same as `wanted`, and has not reached these certificates yet."""
+        """Return a running operation that does the same as `draft`, and has not reached these certificates yet."""
         state = self.base.state
         for operation in state.open_operations:
             same = (operation.kind, operation.selector, operation.reason) == (
@@ -152,9 +156,9 @@ class Emergencies:
     async def _wake_agents(self, certificate: Certificate) -> None:
         """Change a certificate's `updated_at`, so that the agents that wait for a change run at once."""
 
-        def touched(stored: StoredCertificate) -> StoredCertificate:
+        def bump_updated_at(stored: StoredCertificate) -> StoredCertificate:
             updated_at = max(milliseconds(self.base.clock.now()), stored.certificate.updated_at + 1)
             return attrs.evolve(stored, certificate=replace(stored.certificate, updated_at=updated_at))
 
         with suppress(AcmeManagerError):  # agents also see the operation at their next scheduled run
-            await self.certificates.rewrite(certificate.id, touched)
+            await self.certificates.rewrite(certificate.id, bump_updated_at)

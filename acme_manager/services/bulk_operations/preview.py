@@ -1,6 +1,6 @@
-"""What an operation would do: to how many certificates, at which CAs, how long that takes, and what speaks against it.
+"""Previews a bulk operation: how many certificates it affects, at which CAs, its duration, and any warnings.
 
-After a leak, it also shows who can read the new keys: somebody may have a token that should have none.
+After a key compromise, the preview also lists the tokens that can read the new keys: the attacker may hold one.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import Gently, together
 
 _MOST_OWNERS = 100
-_ASSUMED = 10.0  # seconds per order, until the CA has completed one
-_REVOCATION = 1.0  # seconds, assumed
+_ASSUMED = 10.0  # assumed until the CA has completed an order
+_REVOCATION = 1.0  # assumed
 _DAY = 86400.0
 FORMULA = (
     "CAs are processed in parallel, so the estimate is the time for the slowest CA. For each CA, the longer of two"
@@ -51,9 +51,9 @@ FORMULA = (
 
 
 class IssuerPreview(msgspec.Struct, frozen=True, kw_only=True):
-    """The estimate for one CA: the `seconds` it takes there, and the rate limit that makes it take so long, if any.
+    """The estimate for one CA: the duration in `seconds`, and the rate limit that determines it, if any.
 
-    `room` is how many orders the CA's limit for our account allows now; None if it has none.
+    `room` is the number of orders that the CA's account limit allows now, or None if there is no such limit.
     """
 
     certificates: int
@@ -63,11 +63,12 @@ class IssuerPreview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Preview(msgspec.Struct, frozen=True, kw_only=True):
-    """The overall estimate. `owners`: those with the most certificates; `host_keys`: how many use a caller's CSR.
+    """The overall estimate of a bulk operation.
 
-    `readers` can read the new keys, if these replace some that others know. `untold`: the selection is what CAs are
-    about to revoke, and none of them tells that. `unable`: what can't get the new type of key, and why. `per_day`: how
-    many are replaced in a day, if that is spread over days.
+    `owners` has the owners with the most certificates. `host_keys` is the number of certificates that use a caller's
+    CSR. `readers` can read the new keys, if these replace compromised keys. `untold` is True if the selection is by
+    ARI, and no CA announces upcoming revocations. `unable` lists the certificates that can't get the new key type, with
+    the reason. `per_day` is the number of replacements per day, if they are spread over days.
     """
 
     total: int
@@ -84,80 +85,101 @@ class Preview(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Previewing:
-    """The preview of what an operation would do."""
+    """Estimates the effect and duration of a bulk operation before it starts."""
 
     base: Base
     authorization: Authorization
     budgets: Budgets
 
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
-    is_listed: Callable[[Certificate], bool]  # whether the configuration of an agent has it
+    is_listed: Callable[[Certificate], bool]
 
     async def preview(self, operation: Operation) -> Preview:
         """Estimate an operation that has not started. Raises InvalidRequest."""
-        base, issuers, owners = self.base, Counter[str](), Counter[str]()
-        drawn: dict[str, Counter[Bucket]] = {}
-        moved, listed_there, host_keys, clients = list[Certificate](), list[str](), 0, 0
-        survey = await Survey.of(base.state, operation, base.clock)
-        survey.check_unique()
-        survey.check_move(self.authorization)
-        async for certificate in Gently(filter(None, map(base.state.certificates.get, sorted(survey.left)))):
+        deps = self.base
+        issuers = Counter[str]()
+        owners = Counter[str]()
+        orders_by_bucket: dict[str, Counter[Bucket]] = {}
+        moved = list[Certificate]()
+        keys_in_agent_config = list[str]()
+        host_keys = 0
+        clients = 0
+        tracker = await Survey.of(deps.state, operation, deps.clock)
+        tracker.check_unique()
+        tracker.check_move(self.authorization)
+        async for certificate in Gently(filter(None, map(deps.state.certificates.get, sorted(tracker.left)))):
             issuer = operation.to or certificate.next_issuer
             issuers[issuer] += 1
             owners[certificate.owner] += 1
-            host_keys += bool(certificate.csr)
-            clients += bool(certificate.acme_account)
+            if certificate.csr:
+                host_keys += 1
+            if certificate.acme_account:
+                clients += 1
             if operation.new_key_type and self.is_listed(certificate):
-                listed_there.append(certificate.key)
+                keys_in_agent_config.append(certificate.key)
             if operation.to:
                 moved.append(certificate)
-            drawn.setdefault(issuer, Counter()).update(self._drawn(issuer, certificate))
-        silent, asked = await self._silent(operation) if operation.selector.ari else ((), 1)
-        unable = [_unable(one) async for one in base.state.certificates.each() if self._is_unable(operation, one)]
-        lookup = base.solvers.lookup
-        against = await against_moving(base.issuers, lookup, operation.to, moved) if moved else ()
-        at_cas = {name: self._at_ca(operation, name, number, drawn[name]) for name, number in issuers.items()}
-        seconds = max((one.seconds for one in at_cas.values()), default=0.0)
-        span = (operation.until - operation.started_at) / 1000 if operation.until else 0.0
+            orders_by_bucket.setdefault(issuer, Counter()).update(self._drawn(issuer, certificate))
+        issuers_without_ari, issuer_count = await self._silent(operation) if operation.selector.ari else ((), 1)
+        unable = [
+            _unable(certificate)
+            async for certificate in deps.state.certificates.each()
+            if self._is_unable(operation, certificate)
+        ]
+        lookup = deps.solvers.lookup
+        move_warnings = await against_moving(deps.issuers, lookup, operation.to, moved) if moved else ()
+        issuer_previews = {
+            name: self._at_ca(operation, name, number, orders_by_bucket[name]) for name, number in issuers.items()
+        }
+        seconds = max((estimate.seconds for estimate in issuer_previews.values()), default=0.0)
+        spread_seconds = (operation.until - operation.started_at) / 1000 if operation.until else 0.0
         return Preview(
             total=issuers.total(),
             unable=tuple(unable[:MOST_FAILURES]),
-            per_day=math.ceil(issuers.total() / max(span, seconds) * _DAY) if span else 0,
-            issuers=at_cas,
+            per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * _DAY) if spread_seconds else 0,
+            issuers=issuer_previews,
             owners=dict(owners.most_common(_MOST_OWNERS)),
             host_keys=host_keys,
-            readers=tuple(map(Reader.of, await survey.readers())),
-            seconds=max(seconds, span),
+            readers=tuple(map(Reader.of, await tracker.readers())),
+            seconds=max(seconds, spread_seconds),
             warnings=(
-                *_of_keys(operation, len(unable), listed_there),
-                *self._of_pace(operation, seconds > span),
-                *(await survey.unmatched()),
-                *_of_others(len(survey.beside)),
-                *against,
-                *self._warnings(operation, survey, issuers, host_keys - clients, clients),
-                *(f"{name} does not announce upcoming revocations: specify the serial numbers" for name in silent),
+                *_of_keys(operation, len(unable), keys_in_agent_config),
+                *self._of_pace(operation, seconds > spread_seconds),
+                *(await tracker.unmatched()),
+                *_of_others(len(tracker.beside)),
+                *move_warnings,
+                *self._warnings(operation, tracker, issuers, host_keys - clients, clients),
+                *(
+                    f"{name} does not announce upcoming revocations: specify the serial numbers"
+                    for name in issuers_without_ari
+                ),
             ),
-            untold=bool(silent) and len(silent) == asked,
+            untold=bool(issuers_without_ari) and len(issuers_without_ari) == issuer_count,
         )
 
     async def _silent(self, operation: Operation) -> tuple[Sequence[str], int]:
-        """Return which CAs don't tell what they are about to revoke, and how many there are."""
+        """Return the issuers that don't announce upcoming revocations, and the number of issuers that were checked."""
         names = set(operation.selector.issuers)
         if not names:
-            names = {one.actual_issuer async for one in self.base.state.certificates.each()}
-        found = list[str]()
+            names = {certificate.actual_issuer async for certificate in self.base.state.certificates.each()}
+        without_ari = list[str]()
 
-        async def ask(name: str) -> None:
+        async def check_ari_support(name: str) -> None:
             if await self.base.issuers.is_silent(name):
-                found.append(name)
+                without_ari.append(name)
 
         with trio.move_on_after(_PATIENCE):
-            await together(ask, names)
-        return sorted(found), len(names)
+            await together(check_ari_support, names)
+        return sorted(without_ari), len(names)
 
     def _is_unable(self, operation: Operation, one: Certificate) -> bool:
-        known, has_it = self.base.state.renewal(one), key_type_of(one) == operation.new_key_type
-        return operation.spares(one) and not has_it and operation.selector.matches(one, known, operation.started_at)
+        renewal = self.base.state.renewal(one)
+        has_key_type = key_type_of(one) == operation.new_key_type
+        return (
+            operation.spares(one)
+            and not has_key_type
+            and operation.selector.matches(one, renewal, operation.started_at)
+        )
 
     def _of_pace(self, operation: Operation, slower: bool) -> Iterator[str]:
         common = self.base.context.settings.common
@@ -170,27 +192,36 @@ class Previewing:
             )
 
     def _drawn(self, issuer: str, certificate: Certificate) -> list[Bucket]:
-        """Return the rate limits that its order counts towards, as services/renewal/renewals.py would place it."""
+        """Return the rate limits that a certificate's renewal order would count towards."""
         try:
-            wanted = self.base.state.order_for(issuer, certificate.identifiers, certificate, self.budgets.now())
+            order = self.base.state.order_for(issuer, certificate.identifiers, certificate, self.budgets.now())
         except InvalidRequest:  # a record of another program, with names that can't be ordered
             return []
-        return budget.needed(self.budgets.limits(issuer), wanted)
+        return budget.needed(self.budgets.limits(issuer), order)
 
     def _at_ca(self, operation: Operation, name: str, number: int, drawn: Mapping[Bucket, int]) -> IssuerPreview:
         config = self.base.context.settings.issuers.get(name)
-        revoking = number / _revocations(config) if operation.revokes else 0.0
+        revocation_seconds = number / _revocations(config) if operation.revokes else 0.0
         if operation.kind is OperationKind.REVOKE:
-            return IssuerPreview(certificates=number, seconds=round(revoking, 1), limit="")
-        each = self.seconds_per_order(name) or _ASSUMED
-        orders = time_for_orders(number, each, _rate(config), config.max_orders) if config else number * each
-        orders = max(orders, revoking)  # each follows its order
+            return IssuerPreview(certificates=number, seconds=round(revocation_seconds, 1), limit="")
+        seconds_per_order = self.seconds_per_order(name) or _ASSUMED
+        order_seconds = (
+            time_for_orders(number, seconds_per_order, _rate(config), config.max_orders)
+            if config
+            else number * seconds_per_order
+        )
+        order_seconds = max(order_seconds, revocation_seconds)  # each revocation follows its order
         needed, limit = budget.time_for(self.budgets.limits(name), self.budgets.ledger(name), drawn, self.budgets.now())
-        by_limits = needed.total_seconds()
-        longest, limit = (by_limits, limit) if by_limits > orders else (orders, "")
-        account, now = self.budgets.limits(name).of(ACCOUNT.kind), self.budgets.now()
-        room = account.left(self.budgets.ledger(name).get(ACCOUNT.key, now), now) if account else None
-        return IssuerPreview(certificates=number, seconds=round(longest, 1), limit=limit, room=room)
+        rate_limit_seconds = needed.total_seconds()
+        if rate_limit_seconds > order_seconds:
+            duration = rate_limit_seconds
+        else:
+            duration = order_seconds
+            limit = ""
+        account = self.budgets.limits(name).of(ACCOUNT.kind)
+        now = self.budgets.now()
+        remaining_orders = account.left(self.budgets.ledger(name).get(ACCOUNT.key, now), now) if account else None
+        return IssuerPreview(certificates=number, seconds=round(duration, 1), limit=limit, room=remaining_orders)
 
     def _warnings(
         self, operation: Operation, survey: Survey, issuers: Mapping[str, int], host_keys: int, clients: int
@@ -221,11 +252,13 @@ class Previewing:
 
 
 def _unable(certificate: Certificate) -> Failure:
-    told = "the host generates the key: set 'key_type' in its agent's configuration, or submit a new CSR"
-    if certificate.acme_account:  # whose certificate with another kind of key is another one (acme_server/lineage.py)
+    message = "the host generates the key: set 'key_type' in its agent's configuration, or submit a new CSR"
+    if certificate.acme_account:  # with another key type, it orders a separate certificate (acme_server/lineage.py)
         client = certificate.acme_client or "the ACME client"
-        told = f"{client} generates the key: set the key type in that client, then delete any leftover old certificate"
-    return Failure(key=certificate.key, cause="client_key" if certificate.acme_account else "host_key", error=told)
+        message = (
+            f"{client} generates the key: set the key type in that client, then delete any leftover old certificate"
+        )
+    return Failure(key=certificate.key, cause="client_key" if certificate.acme_account else "host_key", error=message)
 
 
 def _of_keys(operation: Operation, unable: int, listed_there: Sequence[str]) -> Iterator[str]:
@@ -250,16 +283,16 @@ def _of_others(number: int) -> Iterator[str]:
 
 
 def _rate(config: IssuerConfig) -> float:
-    """Return the most requests per second that a CA gets from us."""
+    """Return the maximum number of requests per second that this server sends to a CA."""
     return config.overall_request_limit or _speed(config).most
 
 
 def _revocations(config: IssuerConfig | None) -> float:
-    """Return the most revocations per second."""
+    """Return the maximum number of revocations per second at a CA."""
     if config is None:
         return 1 / _REVOCATION
-    at_once = (config.max_orders or FEW_ORDERS) / _REVOCATION
-    return min(at_once, _speed(config).apart.get("revokeCert", at_once))
+    rate = (config.max_orders or FEW_ORDERS) / _REVOCATION
+    return min(rate, _speed(config).apart.get("revokeCert", rate))
 
 
 def _speed(config: IssuerConfig) -> Speed:
@@ -275,45 +308,54 @@ class Reader(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, token: Token) -> Reader:
-        """Return what tells people whose it is."""
+        """Return the fields that identify a token's holder."""
         return cls(id=token.id, owner=token.username, purpose=token.purpose)
 
 
 def check_ending(ids: Collection[str], known: Iterable[Token | Reader]) -> None:
-    """Raise InvalidRequest for tokens that are to end, but can't read the new keys."""
-    if odd := set(ids) - {one.id for one in known}:
-        why = f"'end_tokens' lists tokens that can't read the new keys, or are already revoked: {listed(sorted(odd))}"
-        raise InvalidRequest(why, "end_tokens")
+    """Raise InvalidRequest if `end_tokens` lists tokens that can't read the new keys."""
+    invalid_ids = set(ids) - {reader.id for reader in known}
+    if invalid_ids:
+        listing = listed(sorted(invalid_ids))
+        message = f"'end_tokens' lists tokens that can't read the new keys, or are already revoked: {listing}"
+        raise InvalidRequest(message, "end_tokens")
 
 
 _MOST_NAMES = 500
 _MOST_REASONS = 10
-_PATIENCE = 15.0  # seconds for the CA
+_PATIENCE = 15.0
 
 
 async def against_moving(
     issuers: Issuers, lookup: Lookup, to: str, certificates: Sequence[Certificate]
 ) -> Sequence[str]:
-    """Return a sentence for each reason why `to` may not issue for some names: their challenge, and CAA records."""
+    """Return a warning for each reason why the target issuer may not issue some names: challenges and CAA records."""
     return [*await _challenges(issuers, to, certificates), *await _caa(issuers, lookup, to, certificates)]
 
 
 async def _challenges(issuers: Issuers, to: str, certificates: Sequence[Certificate]) -> Sequence[str]:
-    """Say which names would be validated in another way than now, or can't be."""
-    found = dict[tuple[str, str], list[str]]()
-    async for one in Gently(certificates):
+    """Return warnings about names that the target issuer would validate differently, or can't validate."""
+    domains_by_warning = dict[tuple[str, str], list[str]]()
+    async for certificate in Gently(certificates):
         try:
-            issuers.solver_for(replace(one, issuer=to))
-            old = one.next_issuer if one.next_issuer in issuers.names() else to  # unknown: it is no longer configured
-            before, after = (issuers.choice(replace(one, issuer=name)) for name in (old, to))
-            if after in {before, ("", "")}:  # the latter asks for no proof
+            issuers.solver_for(replace(certificate, issuer=to))
+            old = (
+                certificate.next_issuer if certificate.next_issuer in issuers.names() else to
+            )  # unknown: it is no longer configured
+            before, after = (issuers.choice(replace(certificate, issuer=name)) for name in (old, to))
+            if after in {before, ("", "")}:  # an empty choice means that the issuer needs no validation
                 continue
-            how = f"'{to}' validates names with {_challenge(*after)}, and not with {_challenge(*before)} as before"
-            told = f"{how}: make sure that this works for ", f", or set another challenge for '{to}' {IN_FILE}"
+            difference = (
+                f"'{to}' validates names with {_challenge(*after)}, and not with {_challenge(*before)} as before"
+            )
+            warning_parts = (
+                f"{difference}: make sure that this works for ",
+                f", or set another challenge for '{to}' {IN_FILE}",
+            )
         except InvalidRequest as error:
-            told = f"'{to}' can't issue for ", f": {error}"
-        found.setdefault(told, []).append(one.domain)
-    return [begin + listed(names) + end for (begin, end), names in list(found.items())[:_MOST_REASONS]]
+            warning_parts = f"'{to}' can't issue for ", f": {error}"
+        domains_by_warning.setdefault(warning_parts, []).append(certificate.domain)
+    return [begin + listed(names) + end for (begin, end), names in list(domains_by_warning.items())[:_MOST_REASONS]]
 
 
 async def _caa(issuers: Issuers, lookup: Lookup, to: str, certificates: Sequence[Certificate]) -> Sequence[str]:
@@ -321,44 +363,59 @@ async def _caa(issuers: Issuers, lookup: Lookup, to: str, certificates: Sequence
         with trio.fail_after(_PATIENCE) as scope:
             facts = await issuers.get(to).facts(scope.deadline)
     except (AcmeManagerError, trio.TooSlowError) as error:
-        why = str(error) or "the CA does not respond"
-        return [f"can't check whether CAA records allow '{to}' to issue: {why}"]
+        reason = str(error) or "the CA does not respond"
+        return [f"can't check whether CAA records allow '{to}' to issue: {reason}"]
     by_method, complete = await _names(issuers, to, certificates)
     reasons: dict[CaaVerdict, list[Identifier]] = {}
     for method, names in by_method.items():
         for name, verdict in (await judge_caa(lookup, facts, names, method)).items():
             if not verdict.allowed:
                 reasons.setdefault(verdict, []).append(name)
-    found = [_in_words(to, verdict, names) for verdict, names in list(reasons.items())[:_MOST_REASONS]]
+    warnings = [_in_words(to, verdict, names) for verdict, names in list(reasons.items())[:_MOST_REASONS]]
     if len(reasons) > _MOST_REASONS:
-        found.append(f"CAA records may block more names; reasons not shown: {len(reasons) - _MOST_REASONS}")
-    return found if complete else [*found, f"CAA records were looked up for {_MOST_NAMES} names only"]
+        warnings.append(f"CAA records may block more names; reasons not shown: {len(reasons) - _MOST_REASONS}")
+    return warnings if complete else [*warnings, f"CAA records were looked up for {_MOST_NAMES} names only"]
 
 
 async def _names(
     issuers: Issuers, to: str, certificates: Sequence[Certificate]
 ) -> tuple[dict[str, list[Identifier]], bool]:
-    """Return their names by the type of challenge, and whether these are all. Each zone has its turn first."""
-    firsts = dict[str, Certificate]()
-    async for one in Gently(certificates):
-        firsts.setdefault(zone_of(one.domain), one)
-    known, found = set[Identifier](), dict[str, list[Identifier]]()
-    async for one in Gently((*firsts.values(), *certificates)):
-        with suppress(InvalidRequest):  # its order will say so
-            names = set(one.identifiers) - known
-            if len(known) + len(names) > _MOST_NAMES:
-                return found, False
+    """Return the certificates' names by challenge type, and whether the result is complete.
+
+    One certificate from each zone comes first, so a truncated result covers as many zones as possible.
+    """
+    first_by_zone = dict[str, Certificate]()
+    async for certificate in Gently(certificates):
+        first_by_zone.setdefault(zone_of(certificate.domain), certificate)
+    included = set[Identifier]()
+    names_by_type = dict[str, list[Identifier]]()
+    async for certificate in Gently((*first_by_zone.values(), *certificates)):
+        with suppress(InvalidRequest):  # the order will report this error
+            names = set(certificate.identifiers) - included
+            if len(included) + len(names) > _MOST_NAMES:
+                return names_by_type, False
             if names:
-                found.setdefault(issuers.solver_for(replace(one, issuer=to)).type, []).extend(sorted(names))
-                known |= names
-    return found, True
+                names_by_type.setdefault(issuers.solver_for(replace(certificate, issuer=to)).type, []).extend(
+                    sorted(names)
+                )
+                included |= names
+    return names_by_type, True
 
 
 def _challenge(dns: str, http: str) -> str:
-    return f"dns_challenge '{dns}'" if dns else f"http_challenge '{display_name(http)}'" if http else "no challenge"
+    if dns:
+        return f"dns_challenge '{dns}'"
+    if http:
+        return f"http_challenge '{display_name(http)}'"
+    return "no challenge"
 
 
 def _in_words(to: str, verdict: CaaVerdict, names: Sequence[Identifier]) -> str:
-    how, so = ("don't", ", so no order is placed for these names") if verdict.allowed is False else ("may not", "")
-    why = "; ".join(filter(None, (verdict.why, verdict.remedy)))
-    return f"CAA records {how} let '{to}' issue for {listed(names)}{so}: {why}"
+    if verdict.allowed is False:
+        verb = "don't"
+        consequence = ", so no order is placed for these names"
+    else:
+        verb = "may not"
+        consequence = ""
+    reason = "; ".join(filter(None, (verdict.why, verdict.remedy)))
+    return f"CAA records {verb} let '{to}' issue for {listed(names)}{consequence}: {reason}"

@@ -1,4 +1,4 @@
-"""The progress of operations, counted from the metadata of all certificates on whichever node is asked."""
+"""Computes the progress of bulk operations from the metadata of all certificates, on any node."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from acme_manager.services.state.state import State
 from acme_manager.util.concurrency import Gently
 
 SPARED = "not_revoked"
-"""The cause of a `Failure` that is about earlier certificates: the certificate itself was replaced."""
-_DELIVERY = 86_400_000  # milliseconds
+"""The cause of a `Failure` about earlier versions that were not revoked. The certificate itself was replaced."""
+_DELIVERY = 86_400_000
 _IN_USE = (
     "an earlier version of the certificate was not revoked, because its ACME client has not confirmed the replacement:"
     " if that version is no longer in use, revoke the earlier versions on the certificate's page"
@@ -43,12 +43,13 @@ _IN_USE = (
 
 
 class OperationProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far an operation is. `left` is everything that is still to be done.
+    """The progress of a bulk operation, in numbers of certificates.
 
-    It includes `failed`, which is retried, and `waiting_for_host`, for which the host must create a new key, or its
-    ACME client must renew. `unasked` may come on top: their CAs have not sent a renewal window yet. `removed` is what
-    somebody has removed before its turn. Of what is done, `spared` have earlier certificates that were not revoked,
-    because an ACME client may use them. `failures` has these too. Hosts do not serve `unserved` yet.
+    `left` is everything that remains. It includes `failed`, which are retried, and `waiting_for_host`, whose host must
+    create a new key or whose ACME client must renew. `unasked` may be added later: their CAs have not sent a renewal
+    window yet. `removed` were deleted before their turn. Among the finished certificates, `spared` have earlier
+    versions that were not revoked, because an ACME client may use them; `failures` lists these too. `unserved` are not
+    deployed on their hosts yet.
     """
 
     total: int
@@ -68,7 +69,7 @@ class OperationProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def in_words(self) -> str:
-        """How far it is, for people."""
+        """The progress as a sentence fragment for users."""
         removed = f", {self.removed:,} deleted in the meantime" if self.removed else ""
         spared = f", {self.spared:,} with earlier versions that were not revoked" if self.spared else ""
         unserved = f", {self.unserved:,} not deployed yet" if self.unserved else ""
@@ -76,20 +77,21 @@ class OperationProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def at_end(cls, operation: Operation) -> OperationProgress:
-        """Return the progress of an operation that is over."""
-        done, spared = operation.state is OperationState.DONE, sum(one.cause == SPARED for one in operation.failures)
-        done = done and not operation.share  # which ends in time, whatever is left
+        """Return the final progress of a finished or aborted operation."""
+        done = operation.state is OperationState.DONE
+        not_revoked = sum(failure.cause == SPARED for failure in operation.failures)
+        done = done and not operation.share  # a drill ends at its deadline, whatever is left
         return cls(
             total=operation.total,
             left=0 if done else operation.left,
             removed=operation.left if done else 0,
-            failed=len(operation.failures) - spared,
-            spared=spared,
+            failed=len(operation.failures) - not_revoked,
+            spared=not_revoked,
             failures=operation.failures,
         )
 
     def ends_at(self, operation: Operation, now: datetime) -> datetime | None:
-        """Estimate when all that does not fail will be done, at the average speed so far; None if nobody can tell."""
+        """Estimate when all but the failing certificates will be done, at the average speed so far; None if unknown."""
         active = operation.active_at(milliseconds(now))
         if operation.until > milliseconds(now) and not operation.state.over:
             return from_milliseconds(operation.until)
@@ -98,28 +100,34 @@ class OperationProgress(msgspec.Struct, frozen=True, kw_only=True):
         return now + timedelta(milliseconds=active / self.done * (self.left - self.failed))
 
     def per_hour(self, operation: Operation, now: datetime) -> float:
-        """Return how many were done per hour, not counting pauses."""
+        """Return the number of certificates done per hour, not counting pauses."""
         active = operation.active_at(milliseconds(now))
         return round(self.done / (active / 3_600_000), 1) if active else 0.0
 
 
 Behind = Callable[[Certificate], bool]
-"""Tells whether a host does not serve a certificate that it should."""
+"""Returns True if a host does not serve a certificate that it should serve."""
 
 
 class Survey:
-    """What is left of one operation. After the first look at all certificates, only those that change are looked at."""
+    """Tracks the certificates that a bulk operation still has to process.
+
+    After one full scan, only certificates that change are evaluated again.
+    """
 
     def __init__(self, state: State, operation: Operation, clock: Clock, behind: Behind = lambda _: False) -> None:
-        self._state, self.operation, self._clock, self._behind = state, operation, clock, behind
+        self._state = state
+        self.operation = operation
+        self._clock = clock
+        self._behind = behind
         self._wider = attrs.evolve(operation, selector=attrs.evolve(operation.selector, ari=False))
         self.unseen = Backlog(state.certificates.keys())
         self.left: set[str] = set()
-        self.candidates: set[str] = set()  # with `ari`: what would be left if the CAs wanted all of it renewed early
+        self.candidates: set[str] = set()  # with `ari`: what would remain if the CAs wanted all of it renewed early
         self._failed: set[str] = set()
-        self._hosts: set[str] = set()  # wait for their host
+        self._hosts: set[str] = set()
         self.to_revoke: set[str] = set()  # have something to revoke now
-        self.beside: set[str] = set()  # are left for what is not their current certificate, until that expires
+        self.beside: set[str] = set()  # remaining only for an earlier version, until that version expires
         self._unanswered: set[str] = set()  # candidates whose CA could not be asked
         self._renewed: set[str] = set()  # with `ari`, whose total is not known at the start: replaced since then
         self._unserved: set[str] = set()
@@ -127,68 +135,75 @@ class Survey:
 
     @classmethod
     async def of(cls, state: State, operation: Operation, clock: Clock) -> Survey:
-        """Return a survey after its first look."""
-        survey = cls(state, operation, clock)
-        await survey.look()
-        return survey
+        """Return a tracker that has completed its first scan."""
+        tracker = cls(state, operation, clock)
+        await tracker.look()
+        return tracker
 
     async def look(self) -> None:
-        """Look at everything that has changed, giving other tasks a turn in between."""
-        await trio.lowlevel.checkpoint()  # others have just begun to look at everything, too
+        """Evaluate all certificates that have changed, letting other tasks run in between."""
+        await trio.lowlevel.checkpoint()  # other tasks have just started full scans too
         for key in self.beside | self._unserved:
             self.unseen.add(key)
         async for key in Gently(self.unseen.take()):
             self._see(key)
 
     def _see(self, key: str) -> None:
-        ours = key in self.left or key in self._unserved
+        was_tracked = key in self.left or key in self._unserved
         for keys in self._sets:
             keys.discard(key)
-        operation, certificate = self.operation, self._state.certificates.get(key)
+        operation = self.operation
+        certificate = self._state.certificates.get(key)
         if certificate is None:
             return
-        known = self._state.renewal(certificate)
+        renewal = self._state.renewal(certificate)
         if operation.selector.ari:
-            self._see_window(key, certificate, known)
-        if operation.covers(certificate, known):
+            self._see_window(key, certificate, renewal)
+        if operation.covers(certificate, renewal):
             self.left.add(key)
-            if known.error:
+            if renewal.error:
                 self._failed.add(key)
-            host = certificate.acme_account or (operation.wants_new_keys and certificate.csr)
-            if host and operation.kind is not OperationKind.REVOKE:
+            needs_host = certificate.acme_account or (operation.wants_new_keys and certificate.csr)
+            if needs_host and operation.kind is not OperationKind.REVOKE:
                 self._hosts.add(key)
             if operation.kind is OperationKind.REVOKE:
                 self.to_revoke.add(key)
         else:
             if operation.selector.serials and certificate.others:
                 self._see_others(key, certificate)
-            if self._awaits_host(certificate) and (ours or self._selected_still(certificate, known)):
+            if self._awaits_host(certificate) and (was_tracked or self._selected_still(certificate, renewal)):
                 self._unserved.add(key)
 
     def _selected_still(self, certificate: Certificate, known: RenewalState) -> bool:
-        """Return whether the selection also matches what it has replaced: others know that only from before."""
+        """Return True if the selector also matches the replacement certificate.
+
+        Selectors by serial, date, ARI or key type match only the old certificate, so only an earlier scan can tell.
+        """
         selector = self.operation.selector
-        passing = selector.serials or selector.issued_before or selector.ari or selector.key_types
-        return not passing and selector.matches(certificate, known, self.operation.started_at)
+        matches_only_old = selector.serials or selector.issued_before or selector.ari or selector.key_types
+        return not matches_only_old and selector.matches(certificate, known, self.operation.started_at)
 
     def _awaits_host(self, certificate: Certificate) -> bool:
-        """Return whether a host does not serve yet what replaces its certificate. One has a day for that."""
-        issued, now = certificate.issued_at, milliseconds(self._clock.now())
+        """Return True if a host does not serve the replacement certificate yet. Hosts have one day for that."""
+        issued = certificate.issued_at
+        now = milliseconds(self._clock.now())
         return issued >= self.operation.started_at and now < issued + _DELIVERY and self._behind(certificate)
 
     def _see_others(self, key: str, certificate: Certificate) -> None:
         now = milliseconds(self._clock.now())
-        awaited, ended = self.operation.awaits(certificate, now), self.operation.ends(certificate, now)
-        if awaited or ended:
+        awaited = self.operation.awaits(certificate, now)
+        revocable = self.operation.ends(certificate, now)
+        if awaited or revocable:
             self.left.add(key)
             self.beside.add(key)
         if awaited:
             self._hosts.add(key)
-        if ended:
+        if revocable:
             self.to_revoke.add(key)
 
     def _see_window(self, key: str, certificate: Certificate, known: RenewalState) -> None:
-        began, replaced = self.operation.started_at, bool(certificate.renewal_count)
+        began = self.operation.started_at
+        replaced = bool(certificate.renewal_count)
         if self._wider.covers(certificate, known):
             self.candidates.add(key)
             if known.ask_failures:
@@ -197,64 +212,82 @@ class Survey:
             self._renewed.add(key)
 
     def progress(self, pending: Callable[[str], bool] | None = None) -> OperationProgress:
-        """Return the progress at the last look. `pending` tells if a CA is being asked about a key."""
-        asked = filter(pending, self.candidates - self._unanswered) if pending else ()
+        """Return the progress at the last scan. `is_ari_pending` tells whether an ARI request for a key is open."""
+        pending_keys = filter(pending, self.candidates - self._unanswered) if pending else ()
         removed = self._state.gone_before(self.operation)
-        known = ((key, self._state.renewals.get(key)) for key in sorted(self._failed)[:MOST_FAILURES])
-        failures = [Failure(key=key, cause=one.cause, error=one.error) for key, one in known if one]
-        spared = self._state.spared_by(self.operation)
-        failures += [Failure(key=key, cause=SPARED, error=_IN_USE) for key in spared[: MOST_FAILURES - len(failures)]]
+        renewals = ((key, self._state.renewals.get(key)) for key in sorted(self._failed)[:MOST_FAILURES])
+        failures = [Failure(key=key, cause=renewal.cause, error=renewal.error) for key, renewal in renewals if renewal]
+        not_revoked = self._state.spared_by(self.operation)
+        failures += [
+            Failure(key=key, cause=SPARED, error=_IN_USE) for key in not_revoked[: MOST_FAILURES - len(failures)]
+        ]
         return OperationProgress(
             total=max(self.operation.total, len(self.left) + len(self._renewed) + removed),
             left=len(self.left),
             failed=len(self._failed),
             waiting_for_host=len(self._hosts),
-            unasked=len(self._unanswered) + sum(1 for _ in asked),
+            unasked=len(self._unanswered) + sum(1 for _ in pending_keys),
             removed=removed,
-            spared=len(spared),
+            spared=len(not_revoked),
             unserved=len(self._unserved),
             failures=tuple(failures),
         )
 
     async def readers(self) -> Sequence[Token]:
-        """Return the valid tokens that can read what the operation makes in the place of keys that others know."""
-        operation, state, now = self.operation, self._state, self._clock.now()
+        """Return the valid tokens that can read the keys that replace compromised keys."""
+        operation = self.operation
+        state = self._state
+        now = self._clock.now()
         if operation.kind is not OperationKind.REPLACE or operation.reason is not Reason.keyCompromise:
             return ()
-        there = filter(None, map(state.certificates.get, self.left))
-        made = {one.key: one.owner for one in there if not (one.csr or one.acme_account)}
-        owners, found = set(made.values()), list[Token]()
+        certificates = filter(None, map(state.certificates.get, self.left))
+        owners_by_key = {
+            certificate.key: certificate.owner
+            for certificate in certificates
+            if not (certificate.csr or certificate.acme_account)
+        }
+        owners = set(owners_by_key.values())
+        readers = list[Token]()
         async for _, token in Gently(tuple(state.tokens.items())):
             if token.username in owners and Scope.READ in token.scope and now < end_of(token.expires):
                 await state.named.prepare(token.read_access)
-                if not token.read_access.limited or any(one.key in made for one in state.named.find(token.read_access)):
-                    found.append(token)
-        return sorted(found, key=lambda one: (one.username, one.purpose, one.id))
+                if not token.read_access.limited or any(
+                    certificate.key in owners_by_key for certificate in state.named.find(token.read_access)
+                ):
+                    readers.append(token)
+        return sorted(readers, key=lambda reader: (reader.username, reader.purpose, reader.id))
 
     async def unmatched(self) -> Sequence[str]:
-        """Return sentences about the selected serial numbers that the operation does nothing about."""
-        operation, at = self.operation, milliseconds(self._clock.now())
-        missing, earlier = set(operation.selector.serials), dict[str, str]()
-        for one in filter(None, map(self._state.certificates.get, self.left)):
-            # What is revoked takes its predecessors along, unless an ACME client may use them.
-            if operation.revokes and not one.acme_account:
-                missing.difference_update(serials_of(one))
-            missing -= {plain_serial(one.serial)} | operation.awaits(one, at) | operation.ends(one, at)
+        """Return warnings about the selected serial numbers that the operation skips."""
+        operation = self.operation
+        now = milliseconds(self._clock.now())
+        missing = set(operation.selector.serials)
+        earlier = dict[str, str]()
+        for certificate in filter(None, map(self._state.certificates.get, self.left)):
+            # Revoking a certificate also revokes its predecessors, unless an ACME client may use them.
+            if operation.revokes and not certificate.acme_account:
+                missing.difference_update(serials_of(certificate))
+            missing -= (
+                {plain_serial(certificate.serial)}
+                | operation.awaits(certificate, now)
+                | operation.ends(certificate, now)
+            )
         if not missing:
             return ()
-        async for one in self._state.certificates.each():
-            there = {other.serial for other in others_of(one) if other.expires_at > at}
-            earlier |= dict.fromkeys(missing & there, one.id.key)
-        found = []
+        async for certificate in self._state.certificates.each():
+            unexpired_serials = {other.serial for other in others_of(certificate) if other.expires_at > now}
+            earlier |= dict.fromkeys(missing & unexpired_serials, certificate.id.key)
+        warnings = []
         if earlier:
-            named = listed([f"{serial} ({key})" for serial, key in sorted(earlier.items())])
-            found.append(
-                f"serial numbers of earlier certificate versions, which this operation skips: {named}. To revoke only"
+            listing = listed([f"{serial} ({key})" for serial, key in sorted(earlier.items())])
+            warnings.append(
+                f"serial numbers of earlier certificate versions, which this operation skips: {listing}. To revoke only"
                 " these versions, start a 'revoke' operation with their serial numbers"
             )
-        if unknown := sorted(missing - earlier.keys()):
-            found.append(f"serial numbers that match no selected certificate: {listed(unknown)}")
-        return found
+        unknown = sorted(missing - earlier.keys())
+        if unknown:
+            warnings.append(f"serial numbers that match no selected certificate: {listed(unknown)}")
+        return warnings
 
     def check_move(self, authorization: Authorization) -> None:
         """Raise InvalidRequest if certificates are to move to an issuer that their owners may not use.
@@ -278,30 +311,35 @@ class Survey:
             )
 
     def check_unique(self) -> None:
-        """Raise InvalidRequest for serial numbers that several CAs have given: private ones may count from 1.
+        """Raise InvalidRequest for serial numbers that several CAs have issued: private CAs may count from 1.
 
-        Naming the issuers tells which are meant.
+        Selecting by issuer too resolves the ambiguity.
         """
-        selector, issuers = self.operation.selector, defaultdict[str, set[str]](set)
-        unclear = self.left if selector.serials and not selector.issuers else ()
-        for one in filter(None, map(self._state.certificates.get, unclear)):
-            for serial in selector.named({*serials_of(one)}):
-                issuers[serial].add(one.actual_issuer)
-        if found := [f"{serial} ({', '.join(sorted(names))})" for serial, names in issuers.items() if len(names) > 1]:
-            told = f"several issuers have used these serial numbers: {listed(sorted(found))}; specify the issuers too"
-            raise InvalidRequest(f"missing 'issuers': {told}", "issuers")
+        selector = self.operation.selector
+        issuers = defaultdict[str, set[str]](set)
+        keys_to_check = self.left if selector.serials and not selector.issuers else ()
+        for certificate in filter(None, map(self._state.certificates.get, keys_to_check)):
+            for serial in selector.named({*serials_of(certificate)}):
+                issuers[serial].add(certificate.actual_issuer)
+        ambiguous = [f"{serial} ({', '.join(sorted(names))})" for serial, names in issuers.items() if len(names) > 1]
+        if ambiguous:
+            listing = listed(sorted(ambiguous))
+            reason = f"several issuers have used these serial numbers: {listing}; specify the issuers too"
+            raise InvalidRequest(f"missing 'issuers': {reason}", "issuers")
 
 
 class Surveys:
-    """The surveys of unfinished operations on this node, from the first time that somebody asks for one."""
+    """Keeps this node's progress trackers of unfinished operations. Each is created on first use."""
 
     def __init__(self, state: State, clock: Clock, behind: Behind) -> None:
-        self._state, self._clock, self._behind = state, clock, behind
+        self._state = state
+        self._clock = clock
+        self._behind = behind
         self._known: dict[str, Survey] = {}
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Keep them up to date while the block runs."""
+        """Keep the trackers up to date while the block runs."""
         state = self._state
         with (
             state.certificates.watched_by(self.changed),
@@ -311,19 +349,19 @@ class Surveys:
             yield
 
     async def of(self, operation: Operation) -> Survey:
-        """Return the survey of an unfinished operation, after a look."""
-        survey = self._known.get(operation.id)
-        if survey is None:
-            survey = Survey(self._state, operation, self._clock, self._behind)
-            if self._state.operations.get(operation.id) is operation:  # else it may have ended, and is not followed
-                self._known[operation.id] = survey
-        await survey.look()
-        return survey
+        """Return the tracker of an unfinished operation, after scanning the changed certificates."""
+        tracker = self._known.get(operation.id)
+        if tracker is None:
+            tracker = Survey(self._state, operation, self._clock, self._behind)
+            if self._state.operations.get(operation.id) is operation:  # else it may have ended: don't cache it
+                self._known[operation.id] = tracker
+        await tracker.look()
+        return tracker
 
     def changed(self, key: str) -> None:
-        """Look again at a certificate, also if a host has reported news about it."""
-        for survey in self._known.values():
-            survey.unseen.add(key)
+        """Have all trackers evaluate a certificate again, after it changed or a host reported on it."""
+        for tracker in self._known.values():
+            tracker.unseen.add(key)
 
     def _forget_ended(self, id: str) -> None:
         operation = self._state.operations.get(id)

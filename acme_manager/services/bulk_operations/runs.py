@@ -1,7 +1,8 @@
-"""The leader's part of operations on many certificates: run them, watch their progress, and record when they are done.
+"""Executes bulk operations on the leader, tracks their progress, and records their completion.
 
-Certificates are reissued by the renewal scheduler (services/renewal/renewals.py), which checks for each one what
-operations require. So the queues, limits and back-off of all renewals apply, and the first to expire goes first.
+Certificates are reissued by the renewal scheduler (services/renewal/renewals.py), which checks the requirements of open
+operations for each certificate. So the queues, limits and backoff of all renewals apply, and the first certificate to
+expire goes first.
 """
 
 from __future__ import annotations
@@ -49,28 +50,29 @@ from acme_manager.util.concurrency import Bell, Gently, background
 _log = structlog.get_logger(__name__)
 
 _SHOWN = ("done", "left", "failed", "host", "removed", "unrevoked")
-_SHARE = 20  # surveys take at most 1/_SHARE of the time
-_LOOK_EVERY = 60.0  # seconds, if nothing changes
-_PAUSE = 2.0  # seconds from a change to the next check
-_TELL_EVERY, _REMIND_EVERY = timedelta(minutes=1), timedelta(hours=1)
+_SHARE = 20  # scans take at most 1/20 of the time
+_LOOK_EVERY = 60.0  # if nothing changes
+_PAUSE = 2.0  # from a change to the next check
+_TELL_EVERY = timedelta(minutes=1)
+_REMIND_EVERY = timedelta(hours=1)
 _REVOKE_AGAIN = timedelta(minutes=10)
 _PRIVATE_CA_CONCURRENCY = 256  # concurrent revocations share one rebuild of the CRL
-_AT_ONCE = 20  # old certificates whose revocation is retried in one run
+_AT_ONCE = 20
 
 
 class _Watched(msgspec.Struct, eq=False):
-    """What this leader knows about an operation beyond its record."""
+    """The leader's in-memory state for one bulk operation."""
 
-    early: set[str]  # keys that were busy when it first saw the operation: that work may have started earlier
+    early: set[str]  # busy when the leader first saw the operation: that work may predate it
     told_at: datetime
     told: Mapping[str, int] = {}
     asked: bool = False  # whether CAs have been asked for renewal windows
-    begun: set[str] = set()  # keys whose failures are those of the operation
+    begun: set[str] = set()  # keys whose failures belong to the operation
 
 
 @attrs.define(eq=False, kw_only=True)
 class OperationRuns:
-    """The operations in progress. They run on the leader only, alongside the renewals, until its term ends."""
+    """Executes the open bulk operations. Runs only on the leader, alongside the renewals, until its term ends."""
 
     _base: Base
     _lifecycle: CertificateServices
@@ -124,10 +126,10 @@ class OperationRuns:
                     self._items.clear()
 
     async def run_once(self) -> None:
-        """Check every unfinished operation, if something has changed or the last check was `_LOOK_EVERY` ago."""
+        """Check every unfinished operation, if something has changed or the idle interval has passed."""
         assert self._nursery is not None, "open() owns what is under way"
         if not (self._renewals.running and self._base.duties.runs.has_ended(HOSTS)):
-            self._ring_soon()  # renewals are still starting, or nobody knows yet which hosts are behind
+            self._ring_soon()  # renewals are still starting, or the hosts' reports are not loaded yet
             return
         await self._operations.settle()
         self._revoke_old_ones()
@@ -137,16 +139,18 @@ class OperationRuns:
             return
         if not (self._dirty or began >= self._looked_at + _LOOK_EVERY):
             return
-        self._dirty, self._looked_at = False, began
-        for gone in self._watched.keys() - {one.id for one in self._base.state.open_operations}:
-            self._forget(gone)
+        self._dirty = False
+        self._looked_at = began
+        for ended_id in self._watched.keys() - {operation.id for operation in self._base.state.open_operations}:
+            self._forget(ended_id)
         for operation in self._base.state.open_operations:
             await self._look(operation)
         self._revoking.start(self._nursery, self.bell.ring)
         self._rest_until = began + _SHARE * (trio.current_time() - began)
 
     def _changed(self, _id: str = "") -> None:
-        self._dirty, self._rest_until = True, 0.0
+        self._dirty = True
+        self._rest_until = 0.0
         self.bell.ring()
 
     def _mark_dirty(self, _key: str) -> None:
@@ -155,7 +159,7 @@ class OperationRuns:
             self._ring_soon()
 
     def _ring_soon(self) -> None:
-        """Have the next round after a pause: many certificates may change meanwhile."""
+        """Schedule the next check after a short delay, so that many certificate changes cause only one check."""
         if self._nursery is not None and not self._rings_soon:
             self._rings_soon = True
             self._nursery.start_soon(self._ring_later)
@@ -166,26 +170,29 @@ class OperationRuns:
         self.bell.ring()
 
     async def _look(self, operation: Operation) -> None:
-        gone = operation.to and operation.to not in self._base.context.settings.issuers
-        if gone and operation.state is OperationState.RUNNING:  # otherwise nothing would be renewed until it is back
+        is_target_missing = operation.to and operation.to not in self._base.context.settings.issuers
+        if (
+            is_target_missing and operation.state is OperationState.RUNNING
+        ):  # otherwise nothing would be renewed until it is back
             operation = await self._operations.change(operation.id, OperationState.PAUSED)
             _log.error(
                 "bulk operation paused: its target issuer is not configured; add the issuer to config.yml, then resume",
                 id=operation.id,
                 issuer=operation.to,
             )
-        watched = self._watched.get(operation.id)
-        if watched is None:
-            watched = self._watched[operation.id] = _Watched(set(self._base.jobs.running()), self._base.clock.now())
-        survey = await self._operations.surveys.of(operation)
+        run_state = self._watched.get(operation.id)
+        if run_state is None:
+            run_state = _Watched(set(self._base.jobs.running()), self._base.clock.now())
+            self._watched[operation.id] = run_state
+        tracker = await self._operations.surveys.of(operation)
         if operation.state is OperationState.RUNNING:
-            await self._go_on(operation, watched, survey)
-            await survey.look()
-        found = survey.progress(self._renewals.asks)
+            await self._go_on(operation, run_state, tracker)
+            await tracker.look()
+        progress = tracker.progress(self._renewals.asks)
         unrevoked = self._open_orders.waiting_to_revoke if operation.revokes else 0
-        self._show(operation, watched, found, unrevoked)
-        watched.early.intersection_update(self._base.jobs.running())
-        nothing_left = not (found.left or found.unasked or found.unserved or watched.early or unrevoked)
+        self._show(operation, run_state, progress, unrevoked)
+        run_state.early.intersection_update(self._base.jobs.running())
+        nothing_left = not (progress.left or progress.unasked or progress.unserved or run_state.early or unrevoked)
         if operation.share:
             nothing_left |= self._operations.drills.look(operation)
         if nothing_left and operation.state is OperationState.RUNNING:
@@ -199,19 +206,19 @@ class OperationRuns:
                 )
 
     async def _go_on(self, operation: Operation, watched: _Watched, survey: Survey) -> None:
-        """Start with what is left at once, even if it failed before the operation and its next attempt is far away.
+        """Start the remaining certificates now, even if they are in backoff from failures before the operation.
 
-        A new leader can't tell these failures from later ones, so it tries all of them at once.
+        A new leader can't tell these failures from later failures, so it retries all certificates immediately.
         """
         if operation.selector.ari and not watched.asked:
             watched.asked = True
             self._renewals.ask(self._certificates_of(survey.candidates))
-        new = survey.left - watched.begun
-        watched.begun |= new
-        async for certificate in Gently(self._certificates_of(new)):
-            known = self._base.state.renewal(certificate)
-            if known.retry_at is not None:
-                self._base.state.publish_renewal(certificate.id.key, without_failures(known))
+        new_keys = survey.left - watched.begun
+        watched.begun |= new_keys
+        async for certificate in Gently(self._certificates_of(new_keys)):
+            renewal = self._base.state.renewal(certificate)
+            if renewal.retry_at is not None:
+                self._base.state.publish_renewal(certificate.id.key, without_failures(renewal))
         async for certificate in Gently(self._certificates_of(survey.to_revoke)):
             self._revoking.add(certificate)
 
@@ -225,7 +232,8 @@ class OperationRuns:
             self._items.labels(operation.id, state).set(number)
         now = self._base.clock.now()
         if abs(now - watched.told_at) >= (_REMIND_EVERY if watched.told == counts else _TELL_EVERY):
-            watched.told_at, watched.told = now, counts
+            watched.told_at = now
+            watched.told = counts
             _log.info(
                 "operation in progress" if operation.state is OperationState.RUNNING else "operation is paused",
                 id=operation.id,
@@ -242,32 +250,33 @@ class OperationRuns:
 
     def _revoke_old_ones(self) -> None:
         """Retry the revocation of certificates that should have been revoked when their successor was stored."""
-        now, left = self._base.clock.now(), _AT_ONCE
+        now = self._base.clock.now()
+        retries_left = _AT_ONCE
         for key in tuple(self._open_orders.to_revoke):
-            again_at = self._revoke_again.setdefault(key, now + _REVOKE_AGAIN)
-            due = not waits(again_at.timestamp(), now.timestamp(), _REVOKE_AGAIN.total_seconds())
-            if due and left and not self._base.jobs.busy(key):
-                left -= 1
+            retry_at = self._revoke_again.setdefault(key, now + _REVOKE_AGAIN)
+            due = not waits(retry_at.timestamp(), now.timestamp(), _REVOKE_AGAIN.total_seconds())
+            if due and retries_left and not self._base.jobs.busy(key):
+                retries_left -= 1
                 self._revoke_again[key] = now + _REVOKE_AGAIN
                 self._lifecycle.certificates.resume(self._open_orders.records[key])
-        if not left:
+        if not retries_left:
             self._ring_soon()
         for key in self._revoke_again.keys() - self._open_orders.to_revoke:
             del self._revoke_again[key]
 
 
-_REST = 60.0  # seconds until earlier certificates of one are looked for again
+_REST = 60.0  # between attempts to revoke a certificate's earlier versions
 
 
 @attrs.define(eq=False, kw_only=True)
 class Revoking:
-    """Certificates waiting to be revoked and deleted, by CA. Whether they still should be is checked right before."""
+    """Queues certificates to revoke and delete, by CA. Each is checked again just before its revocation."""
 
     _base: Base
     _lifecycle: CertificateServices
     _audit: Audit
     _queue: AtEachCa = attrs.field(init=False)
-    _rest: dict[str, float] = attrs.field(factory=dict, init=False)  # until when not to look for what is not current
+    _rest: dict[str, float] = attrs.field(factory=dict, init=False)  # monotonic time, by key
 
     @_queue.default
     def _room(self) -> AtEachCa:
@@ -282,19 +291,20 @@ class Revoking:
         return self._lifecycle.certificates.at_once(issuer)
 
     def begin(self) -> None:
-        """Start with empty queues, as this node has become the leader."""
+        """Empty the queues, when this node becomes the leader."""
         self._queue.clear()
         self._rest.clear()
 
     def add(self, certificate: Certificate) -> None:
         """Queue a certificate, unless it failed before and its next attempt is not due yet."""
-        key, again_at = certificate.id.key, self._base.state.renewal(certificate).retry_at
-        rests = self._rest.get(key, 0.0) > trio.current_time()
-        if not rests and (again_at is None or again_at <= self._base.clock.now()):
+        key = certificate.id.key
+        retry_at = self._base.state.renewal(certificate).retry_at
+        is_cooling_down = self._rest.get(key, 0.0) > trio.current_time()
+        if not is_cooling_down and (retry_at is None or retry_at <= self._base.clock.now()):
             self._queue.add(certificate.actual_issuer, key)
 
     def start(self, nursery: trio.Nursery, finished: Callable[[], None]) -> None:
-        """Start what is waiting, as many as each CA works on at once; `finished` is called when none is left."""
+        """Start queued revocations, up to each CA's concurrency. `on_drained` is called when the queue is empty."""
         self._queue.start(nursery, partial(self._work, finished))
 
     async def _work(self, finished: Callable[[], None], key: str) -> None:
@@ -307,22 +317,26 @@ class Revoking:
             elif certificate is not None:
                 await self._revoke_others(certificate)
         except (OperationInProgress, NotLeader, OutcomeUnknown, CertificateNotFound):
-            pass  # other work is in progress: the next survey sees the result
+            pass  # other work is in progress: the next scan sees the result
         except AcmeManagerError as error:
             self._failed(key, error)
         except Exception as error:  # noqa: BLE001 a bug, which jobs.py has logged; it must not stop the others
             self._failed(key, AcmeManagerError(f"unexpected {type(error).__name__}; {LEADERS_LOG}"))
-        if len(self._queue) == 1:  # this one
+        if len(self._queue) == 1:  # only this certificate is left
             finished()
 
     async def _revoke_others(self, certificate: Certificate) -> None:
-        """Revoke what operations name beside the current certificate. Its own renewal has nothing to do with it."""
-        key, now = certificate.id.key, milliseconds(self._base.clock.now())
-        for one in self._base.state.open_operations:
-            if one.state is OperationState.RUNNING and (serials := one.ends(certificate, now)):
+        """Revoke the earlier versions that operations select by serial. The certificate's renewal is not affected."""
+        key = certificate.id.key
+        now = milliseconds(self._base.clock.now())
+        for operation in self._base.state.open_operations:
+            if operation.state is not OperationState.RUNNING:
+                continue
+            serials = operation.ends(certificate, now)
+            if serials:
                 self._rest[key] = trio.current_time() + _REST
                 try:
-                    revoked = await self._lifecycle.removal.revoke_others(certificate.id, serials, one.reason)
+                    revoked = await self._lifecycle.removal.revoke_others(certificate.id, serials, operation.reason)
                 except (Unavailable, StorageDenied) as error:
                     _log.warning(
                         "can't revoke the older certificates that this certificate replaced; the revocation will be "
@@ -333,23 +347,25 @@ class Revoking:
                     )
                     return
                 if revoked:
-                    self._note(key, serials, one)
+                    self._note(key, serials, operation)
 
     def _note(self, key: str, serials: Iterable[str], operation: Operation) -> None:
-        """Have the audit log say who has revoked a certificate: its owner does not see what an operation selects."""
-        how = f"bulk operation {operation.id} started by {operation.created_by}"
-        self._audit.note_own("certificate.revoke", key, detail=f"{how}: {' '.join(serials)}")
+        """Record in the audit log who revoked a certificate: its owner can't see what an operation selects."""
+        origin = f"bulk operation {operation.id} started by {operation.created_by}"
+        self._audit.note_own("certificate.revoke", key, detail=f"{origin}: {' '.join(serials)}")
 
     def _operation(self, certificate: Certificate) -> Operation | None:
-        known = self._base.state.renewal(certificate)
-        running = [one for one in self._base.state.open_operations if one.state is OperationState.RUNNING]
-        return next(
-            (one for one in running if one.kind is OperationKind.REVOKE and one.covers(certificate, known)), None
-        )
+        renewal = self._base.state.renewal(certificate)
+        for operation in self._base.state.open_operations:
+            is_revoking = operation.state is OperationState.RUNNING and operation.kind is OperationKind.REVOKE
+            if is_revoking and operation.covers(certificate, renewal):
+                return operation
+        return None
 
     def _failed(self, key: str, error: AcmeManagerError) -> None:
         """Record a failure, and when to retry, where failed renewals are recorded too."""
-        certificate, cause = self._base.state.certificates.get(key), classify(error)
+        certificate = self._base.state.certificates.get(key)
+        cause = classify(error)
         if certificate is None:
             return
         cause = replace(cause, sentence=f"not revoked: {cause.sentence}")
@@ -363,10 +379,10 @@ class Revoking:
         )
         try:
             self._base.state.publish_renewal(key, state)
-        except AcmeManagerError as lost:  # this node is about to learn that it is no longer the leader
+        except AcmeManagerError as publish_error:  # this node is no longer the leader
             _log.warning(
                 "a revocation failed, and the other nodes could not be informed; the next leader will retry the "
                 "revocation. No action is needed",
                 key=key,
-                error=str(lost),
+                error=str(publish_error),
             )

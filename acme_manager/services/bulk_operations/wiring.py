@@ -16,7 +16,7 @@ from acme_manager.services.renewal.renewals import Renewals
 from acme_manager.services.runtime.background_tasks import within
 from acme_manager.services.runtime.dependencies import Base
 
-_INTERVAL = 60.0  # seconds, if no operation changes, nor a certificate of one
+_INTERVAL = 60.0  # if no operation and none of their certificates changes
 
 
 def make_operations(
@@ -28,18 +28,19 @@ def make_operations(
     reports: Reports,
     audit: Audit,
 ) -> Operations:
-    """Make operations, and what carries them out."""
-    context, duties = base.context, base.duties
-    previewing = Previewing(
+    """Build the bulk operation services, and register their runner on the leader."""
+    context = base.context
+    tasks = base.duties
+    previewer = Previewing(
         base=base,
         authorization=lifecycle.authorization,
         budgets=budgets,
         seconds_per_order=IssuanceMetrics.on(context.registry).seconds_per_order,
-        is_listed=lambda one: any(installed.listed for _, installed in reports.of(one.id)),
+        is_listed=lambda certificate: any(installed.listed for _, installed in reports.of(certificate.id)),
     )
     drills = Drills(state=base.state, reports=reports, clock=context.clock)
-    operations = Operations(base=base, previewing=previewing, drills=drills, behind=reports.is_behind)
-    runs = OperationRuns(
+    operations = Operations(base=base, previewing=previewer, drills=drills, behind=reports.is_behind)
+    runner = OperationRuns(
         base=base,
         lifecycle=lifecycle,
         operations=operations,
@@ -49,7 +50,7 @@ def make_operations(
         reports=reports,
         items=OperationRuns.gauge(context.registry),
     )
-    duties.follow(operations.surveys.following, lambda: reports.watched_by(operations.surveys.changed))
-    carry_out = duties.leading.worker(_INTERVAL, "operations", runs.run_once, runs.bell)
-    duties.leading.run(within(runs.open, carry_out))
+    tasks.follow(operations.surveys.following, lambda: reports.watched_by(operations.surveys.changed))
+    worker = tasks.leading.worker(_INTERVAL, "operations", runner.run_once, runner.bell)
+    tasks.leading.run(within(runner.open, worker))
     return operations

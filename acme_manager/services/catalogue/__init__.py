@@ -1,1 +1,1 @@
-"""All certificates as tables, figures and metrics."""
+"""Presents all certificates and hosts as searchable tables, statistics, reports and metrics."""

@@ -1,4 +1,4 @@
-"""All certificates for the pages of the UI: searched, sorted and counted, each with its condition."""
+"""Searches, sorts and counts all certificates, each with its condition, for the pages of the web UI."""
 
 from __future__ import annotations
 
@@ -55,35 +55,38 @@ T = TypeVar("T")
 
 _HERE: Mapping[HostUse, Sequence[str]] = {HostUse.CURRENT: ("this server",)}
 _SLICE = 25  # rows processed before other tasks may run
-_IDLE = 60.0  # seconds between updates while nothing changes and nobody asks
-_PAUSE = 1.0  # seconds between those that nobody has asked for: an order changes its row several times
-_SEARCHES_END = 600.0  # seconds after the last search, until which the next one is quicker
-_MOST_KNOWN = 1000  # kinds of access for which facets or words are cached
+_IDLE = 60.0  # between updates while there are no changes and no queries
+_PAUSE = 1.0  # between background updates: an order changes its row several times
+_SEARCHES_END = 600.0  # how long search texts stay cached after the last search
+_MOST_KNOWN = 1000  # for facets, sort orders and search words
 
 
 class CurrentRows:
-    """A row for each certificate, with its condition, in step with this node's copy of the state.
+    """Keeps a row with the condition of each certificate, in sync with this node's copy of the state.
 
-    They are made when somebody first looks, since many nodes are never asked for pages. From then on, a row is updated
-    when something about the certificate changes, or when the time comes at which its condition changes. Enter
-    `following` before use.
+    Rows are built at the first query, because many nodes never serve pages. After that, a row is updated when its
+    certificate changes, or at the time when its condition changes. Enter `watch_state` before use.
     """
 
     def __init__(self, base: Base, plans: Plans, reports: Reports) -> None:
-        self.state, self.settings, self.clock = base.state, base.context.settings, base.clock
-        self.plans, self.reports, self.attempts = plans, reports, open_attempts(base.ring)
+        self.state = base.state
+        self.settings = base.context.settings
+        self.clock = base.clock
+        self.plans = plans
+        self.reports = reports
+        self.attempts = open_attempts(base.ring)
         self.failed: set[str] = set()  # keys of failed requests for certificates that don't exist
-        self.wanted = False  # whether somebody has looked
-        self.bell = Bell()  # rings when something is to be updated
-        self.version = 0  # of the list of certificates, whatever their conditions
-        self._config: Config | None = None  # that all rows are based on
+        self.wanted = False  # True after the first query
+        self.bell = Bell()
+        self.version = 0  # changes with the list of certificates, but not with their conditions
+        self._config: Config | None = None  # the configuration that all rows are based on
         self._rows = Table[CatalogueRow]()
         self._touched = Backlog()
         self._agenda = Agenda()  # when conditions change with time
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Stay in step with the state while the block runs."""
+        """Track changes of the state while the block runs."""
         with ExitStack() as stack:
             state = self.state
             stack.enter_context(state.certificates.watched_by(self._certificate_changed))
@@ -109,18 +112,18 @@ class CurrentRows:
         self.bell.ring()
 
     async def keep_up(self) -> datetime:
-        """Update the rows that need it, and return the time for which all are correct."""
+        """Update the outdated rows, and return the time at which all rows are correct."""
         self.state.require_loaded()
         if not self.wanted:
             self.wanted = True
             for key in tuple(self.attempts.keys()):
                 self._touched.add(key)
-        if self.settings.config is not self._config:  # as at the first look
+        if self.settings.config is not self._config:  # also true at the first query
             self._config = self.settings.config
             self._touch_all()
         now = self.clock.now()
-        async for due in Gently(self._agenda.pop_due(now.timestamp())):
-            self._touched.add(due)
+        async for due_key in Gently(self._agenda.pop_due(now.timestamp())):
+            self._touched.add(due_key)
         while batch := tuple(islice(self._touched.take(), _SLICE)):
             for key in batch:
                 try:
@@ -149,19 +152,22 @@ class CurrentRows:
             self._rows.put(key, row)
             self.version += 1
         facts = self.facts_of(certificate, now)
-        said = condition(facts, now)
-        row.judge(said, facts)
+        current_condition = condition(facts, now)
+        row.judge(current_condition, facts)
         row.behind = any(use is HostUse.UNSEEN or facts.is_behind(use, now) for use in facts.hosts)
-        self._look_again(key, said.until)
+        self._look_again(key, current_condition.until)
 
     def _judge_request(self, key: str, now: datetime) -> None:
-        """Show a failed request that left no certificate, for a limited time."""
+        """Track a failed request that left no certificate, for as long as it should be shown."""
         attempt = self.attempts.get(key)
-        said = None if attempt is None else failed_request(attempt, now)
-        (self.failed.discard if said is None else self.failed.add)(key)
+        failure = None if attempt is None else failed_request(attempt, now)
+        if failure is None:
+            self.failed.discard(key)
+        else:
+            self.failed.add(key)
         failed_at = None if attempt is None else attempt.failed_at
-        ends = () if failed_at is None else (failed_at, failed_at + SHOWN_FOR)
-        self._look_again(key, min((at for at in ends if at > now), default=None))
+        change_times = () if failed_at is None else (failed_at, failed_at + SHOWN_FOR)
+        self._look_again(key, min((time for time in change_times if time > now), default=None))
 
     def _look_again(self, key: str, at: datetime | None) -> None:
         if at is None:
@@ -176,24 +182,24 @@ class CurrentRows:
             self.version += 1
 
     def facts_of(self, certificate: Certificate, now: datetime) -> ConditionFacts:
-        """Return what the condition of a certificate follows from."""
-        demands = self.state.demands_on(certificate)
+        """Return the inputs from which a certificate's condition is computed."""
+        requirements = self.state.demands_on(certificate)
         hosts = _HERE if is_own(certificate) else self.reports.uses(certificate)
-        lagging = any(use.old for use in hosts)
+        has_outdated_hosts = any(use.old for use in hosts)
         return ConditionFacts(
             life=life_of(certificate),
             plan=self.plans.readable_plan(certificate, now),
             renewal=self.state.renewal(certificate),
             issuer=certificate.next_issuer,
-            configured=self.plans.has_issuer(certificate, demands),
+            configured=self.plans.has_issuer(certificate, requirements),
             client=bool(certificate.acme_account),
-            held=demands.held,
+            held=requirements.held,
             revoked=bool(certificate.revoked_at),
             disclosed=self.state.disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,
-            predecessor_end=self.reports.predecessor_end(certificate) if lagging else None,
-            never_delivered=self.reports.never_delivered(certificate) if lagging else (),
+            predecessor_end=self.reports.predecessor_end(certificate) if has_outdated_hosts else None,
+            never_delivered=self.reports.never_delivered(certificate) if has_outdated_hosts else (),
             attempt=self.attempts.get(certificate.id.key),
         )
 
@@ -201,26 +207,29 @@ class CurrentRows:
         """Return the visible rows, in the order of their keys."""
         if access.owner is None:
             return self._rows.records()
-        found = self._rows.of(access.owner)
-        return [row for row in found if access.covers(row.certificate)] if access.limited else found
+        owner_rows = self._rows.of(access.owner)
+        return [row for row in owner_rows if access.covers(row.certificate)] if access.limited else owner_rows
 
 
 class Catalogue:
-    """Enter `following` before use. `access` is what the viewer may see.
+    """Answers the web UI's queries about certificates. `access` is what the viewer may see.
 
-    Queries raise StorageUnavailable until this node knows all certificates.
+    Enter `watch_state` before use. Queries raise StorageUnavailable until this node has loaded all certificates.
     """
 
     def __init__(self, rows: CurrentRows) -> None:
-        self._rows, self._state, self._attempts, self._reports = rows, rows.state, rows.attempts, rows.reports
+        self._rows = rows
+        self._state = rows.state
+        self._attempts = rows.attempts
+        self._reports = rows.reports
         self.following = rows.following
         self._facets: dict[Access, tuple[int, Facets]] = {}
         self._by_expiry: dict[Access, tuple[int, list[CatalogueRow]]] = {}
-        self._searched_at = math.inf  # monotonic time of the last search; infinity: its memory is free again
+        self._searched_at = math.inf  # monotonic time of the last search; infinity once the search cache is freed
         self._words: dict[Access, tuple[int, frozenset[str]]] = {}
 
     async def run(self) -> None:
-        """Keep the rows up to date between queries, so that these need not wait. Never returns."""
+        """Refresh the rows in the background, so that queries don't have to wait. Never returns."""
         await self._state.loaded.wait()
         while True:
             if self._rows.wanted:
@@ -235,22 +244,24 @@ class Catalogue:
                 await self._rows.bell.wait()
 
     async def rows(self, access: Access, query: CatalogueQuery) -> CataloguePage:
-        """Return a page of the table."""
+        """Return the page of the certificate table that a query selects."""
         now = await self._rows.keep_up()
         if query.q:
             self._searched_at = trio.current_time()
-        visible, found, counts = self._rows.visible(access), list[CatalogueRow](), Counter[Code]()
+        visible = self._rows.visible(access)
+        selected = list[CatalogueRow]()
+        counts = Counter[Code]()
         reported = self._reports.certificates()
         async for batch in batches(visible):
             matching = query.matching(batch, now.timestamp(), reported)
             counts.update([row.code for row in matching])
-            found += [row for row in matching if row.code in query.conditions] if query.conditions else matching
+            selected += [row for row in matching if row.code in query.conditions] if query.conditions else matching
         page = await in_order(
-            found, SORT_KEYS[query.sort], descending=query.descending, offset=query.offset, limit=query.limit
+            selected, SORT_KEYS[query.sort], descending=query.descending, offset=query.offset, limit=query.limit
         )
         return CataloguePage(
             rows=await self._entries(page, now),
-            total=len(found),
+            total=len(selected),
             offset=query.offset,
             limit=query.limit,
             counts=_every_code(counts),
@@ -258,37 +269,37 @@ class Catalogue:
         )
 
     async def find(self, access: Access, text: str, most: int) -> FoundCertificates:
-        """Return the certificates that fit a few words best."""
+        """Return the certificates that best match a search text."""
         await self._rows.keep_up()
         self._searched_at = trio.current_time()
         return await find(self._rows.visible(access), text, most)
 
     async def words(self, access: Access) -> frozenset[str]:
-        """Return the words in what people have named."""
+        """Return the words in the names, owners, issuers and labels of the visible certificates."""
         self._searched_at = trio.current_time()
         return await self._once(self._words, access, self._rows.visible(access), words_of)
 
     async def behind(self, access: Access) -> Sequence[CertificateId]:
-        """Return the certificates that some host should have by now, and does not use, as far as anybody can see."""
+        """Return the certificates that a host should use by now, but is not known to use."""
         await self._rows.keep_up()
         return [row.certificate.id for row in self._rows.visible(access) if row.behind]
 
     async def kept(self, access: Access) -> Iterator[Kept]:
-        """Return what a forecast needs of the visible certificates."""
+        """Return the forecast input of each visible certificate."""
         await self._rows.keep_up()
         return (row.kept for row in self._rows.visible(access))
 
     async def by_expiry(self, access: Access) -> list[CatalogueRow]:
-        """Return all visible rows; those that expire first come first."""
+        """Return all visible rows, sorted by expiry date, earliest first."""
         await self._rows.keep_up()
 
-        async def sort(rows: Sequence[CatalogueRow]) -> list[CatalogueRow]:
+        async def sort_by_expiry(rows: Sequence[CatalogueRow]) -> list[CatalogueRow]:
             return await in_order(rows, SORT_KEYS["expires"], limit=len(rows))
 
-        return await self._once(self._by_expiry, access, self._rows.visible(access), sort)
+        return await self._once(self._by_expiry, access, self._rows.visible(access), sort_by_expiry)
 
     async def entry(self, id: CertificateId) -> CatalogueEntry:
-        """Return one certificate, without the rows of the others. Raises CertificateNotFound."""
+        """Return one certificate's entry, without building the other rows. Raises CertificateNotFound."""
         self._state.require_loaded()
         certificate = self._state.certificates.get(id.key)
         if certificate is None:
@@ -299,32 +310,37 @@ class Catalogue:
     async def overview(
         self, access: Access, *, most: int = 1000, coming: int = 12, days: int = 30, zone: tzinfo = UTC
     ) -> Overview:
-        """Return the home page, with at most `most` problems, and the `coming` certificates that are due next.
+        """Return the data of the home page.
 
-        Its days are those of a time zone.
+        Includes at most `max_problems` problems, the `upcoming_count` certificates that are due next, and a renewal
+        calendar of `days` days in the time zone `zone`.
         """
         now = await self._rows.keep_up()
-        visible, counts = self._rows.visible(access), Counter[Code]()
-        wrong, following = list[CatalogueRow](), list[CatalogueRow]()
-        latest, seen = NEVER, 0  # the first is the latest due date in `following`, once that is full
+        visible = self._rows.visible(access)
+        counts = Counter[Code]()
+        problem_rows = list[CatalogueRow]()
+        upcoming = list[CatalogueRow]()
+        # The latest due date in `upcoming`, once that list is full.
+        latest_due = NEVER
+        verified_count = 0
         async for batch in batches(visible):
             counts.update([row.code for row in batch])
-            seen += sum([row.seen for row in batch])
-            wrong += [row for row in batch if row.wrong]
-            following += [row for row in batch if row.due < latest and not (row.wrong or row.forced)]
-            following = sorted(following, key=SORT_KEYS["due"])[:coming]
-            if len(following) == coming:
-                latest = following[-1].due
-        urgent = await in_order(wrong, SORT_KEYS["condition"], limit=most)
+            verified_count += sum([row.seen for row in batch])
+            problem_rows += [row for row in batch if row.wrong]
+            upcoming += [row for row in batch if row.due < latest_due and not (row.wrong or row.forced)]
+            upcoming = sorted(upcoming, key=SORT_KEYS["due"])[:coming]
+            if len(upcoming) == coming:
+                latest_due = upcoming[-1].due
+        urgent = await in_order(problem_rows, SORT_KEYS["condition"], limit=most)
         return Overview(
             at=now,
             total=len(visible),
-            seen=seen,
+            seen=verified_count,
             counts=_every_code(counts),
             wrong=await self._entries(urgent, now),
-            wrong_total=len(wrong),
+            wrong_total=len(problem_rows),
             requests=self._failed_requests(access, now, most),
-            following=await self._entries(following, now),
+            following=await self._entries(upcoming, now),
             running=self._running(access, now),
             days=await calendar_of(visible, now.astimezone(zone), days),
         )
@@ -332,20 +348,21 @@ class Catalogue:
     async def inventory(self, access: Access) -> CryptoInventory:
         """Count the certificates by their properties."""
         now = await self._rows.keep_up()
-        visible, reported = self._rows.visible(access), self._reports.certificates()
+        visible = self._rows.visible(access)
+        reported = self._reports.certificates()
         hosts = self._reports.hosts()
-        number = sum(hosts.values()) if access.owner is None else hosts.get(access.owner, 0)
+        host_count = sum(hosts.values()) if access.owner is None else hosts.get(access.owner, 0)
         if access.limited:
-            seen = (self._reports.of(row.certificate.id) for row in visible if row.key in reported)
-            number = len({host.report.host for found in seen for host, _ in found})
-        return await take_inventory(visible, now, hosts=number, reported=reported)
+            reports_per_certificate = (self._reports.of(row.certificate.id) for row in visible if row.key in reported)
+            host_count = len({host.report.host for host_reports in reports_per_certificate for host, _ in host_reports})
+        return await take_inventory(visible, now, hosts=host_count, reported=reported)
 
     async def _entries(self, rows: Sequence[CatalogueRow], now: datetime) -> list[CatalogueEntry]:
-        found = list[CatalogueEntry]()
+        entries = list[CatalogueEntry]()
         for start in range(0, len(rows), _SLICE):
-            found += [self._entry(row, now) for row in rows[start : start + _SLICE]]
+            entries += [self._entry(row, now) for row in rows[start : start + _SLICE]]
             await trio.lowlevel.checkpoint()
-        return found
+        return entries
 
     def _entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
         facts = self._rows.facts_of(row.certificate, now)
@@ -367,31 +384,33 @@ class Catalogue:
         rows: Sequence[CatalogueRow],
         count: Callable[[Sequence[CatalogueRow]], Awaitable[T]],
     ) -> T:
-        """Return what depends on which certificates there are, not on their condition: usually it is `known`."""
-        version, found = self._rows.version, known.get(access)
-        if found is None or found[0] != version:
+        """Return a cached value that depends only on which certificates exist, and recompute it if they changed."""
+        version = self._rows.version
+        cached = known.get(access)
+        if cached is None or cached[0] != version:
             if len(known) > _MOST_KNOWN:
                 known.clear()
-            found = known[access] = version, await count(rows)
-        return found[1]
+            cached = (version, await count(rows))
+            known[access] = cached
+        return cached[1]
 
     def _failed_requests(self, access: Access, now: datetime, most: int) -> list[WorkUnderWay]:
-        found = sorted(self._works(self._rows.failed, access), key=lambda work: work.attempt.began, reverse=True)
-        return [replace(work, condition=failed_request(work.attempt, now)) for work in found[:most]]
+        failed = sorted(self._works(self._rows.failed, access), key=lambda work: work.attempt.began, reverse=True)
+        return [replace(work, condition=failed_request(work.attempt, now)) for work in failed[:most]]
 
     def _running(self, access: Access, now: datetime) -> list[WorkUnderWay]:
-        found = (work for work in self._works(self._attempts.keys(), access) if work.attempt.goes_on(now))
-        return sorted(found, key=lambda work: work.attempt.began)
+        running = (work for work in self._works(self._attempts.keys(), access) if work.attempt.goes_on(now))
+        return sorted(running, key=lambda work: work.attempt.began)
 
     def _works(self, keys: Iterable[str], access: Access) -> list[WorkUnderWay]:
-        """Return the visible ones by name, which stays the order of what began at the same time, on every node."""
-        found = [
+        """Return the visible attempts sorted by key, so that all nodes order simultaneous attempts alike."""
+        attempts = [
             WorkUnderWay(id=CertificateId.from_key(key), attempt=attempt, certificate=self._state.certificates.get(key))
             for key in sorted(keys)
             if access.owner is None or key.startswith(f"{access.owner}/")
             if (attempt := self._attempts.get(key)) is not None
         ]
-        return [one for one in found if not access.limited or access.covers(one.about)]
+        return [work for work in attempts if not access.limited or access.covers(work.about)]
 
 
 def _every_code(counts: Mapping[Code, int]) -> dict[Code, int]:

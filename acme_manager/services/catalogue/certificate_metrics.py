@@ -1,7 +1,8 @@
-"""Metrics of each certificate and each token, in Prometheus's text format: the same on every node but for one.
+"""Renders the metrics of each certificate and token in Prometheus's text format.
 
-`certificate_total` counts only on the leader. Everything is read on each scrape from the tables that follow the shared
-map; nothing is counted here. What depends only on a certificate's record is cached between scrapes.
+The metrics are the same on every node, except `certificate_total`, which counts only on the leader. Each scrape reads
+the tables that mirror the shared map; nothing is counted here. Values that depend only on a certificate's record are
+cached between scrapes.
 
 The client library would format every sample again, which is several times slower, and add `_total` to the name of every
 counter (https://prometheus.io/docs/instrumenting/exposition_formats/).
@@ -50,8 +51,8 @@ _RESERVED = frozenset({"job", "instance", "le", "quantile"})  # have a special m
 _ESCAPES = str.maketrans(
     {"\\": r"\\", '"': r"\"", "\n": r"\n"} | {chr(n): "\ufffd" for n in (*range(10), *range(11, 32))}
 )
-_LONGEST = 256  # characters per value
-_MOST = 32  # labels per certificate that callers can choose
+_LONGEST = 256
+_MOST = 32  # per certificate
 
 
 class Family(msgspec.Struct, frozen=True):
@@ -62,7 +63,7 @@ class Family(msgspec.Struct, frozen=True):
     help: str
 
     def header(self, *, openmetrics: bool) -> str:
-        """Return the two lines before the samples; there, OpenMetrics has the names of counters without `_total`."""
+        """Return the HELP and TYPE lines. In OpenMetrics, these name a counter without `_total`."""
         type = "untyped" if self.type == "unknown" and not openmetrics else self.type
         name = self.name.removesuffix("_total") if self.type == "counter" and openmetrics else self.name
         return f"# HELP {name} {self.help}\n# TYPE {name} {type}\n"
@@ -74,15 +75,15 @@ def label_text(labels: Mapping[str, str]) -> str:
 
 
 def with_user_labels(own: Mapping[str, str], text: str) -> dict[str, str]:
-    """Return `own`, plus the labels from a certificate's `labels` text.
+    """Return the built-in labels plus those in a certificate's `labels` text.
 
-    Names that are in `own` or reserved by Prometheus get the prefix `label_`, so that they neither hide nor break
+    Names that are built in or reserved by Prometheus get the prefix `label_`, so that they neither hide nor break
     anything. Invalid names, which records of other programs may have, are left out.
     """
     usable = {name: value for name, value in split_labels(text).items() if _NAME.fullmatch(name)}
     free = {name: value for name, value in usable.items() if not _is_taken(name, own)}
-    moved = {f"label_{name}": value for name, value in usable.items() if _is_taken(name, own)}
-    return {**own, **dict(list((moved | free).items())[:_MOST])}
+    prefixed = {f"label_{name}": value for name, value in usable.items() if _is_taken(name, own)}
+    return {**own, **dict(list((prefixed | free).items())[:_MOST])}
 
 
 def _is_taken(name: str, own: Mapping[str, str]) -> bool:
@@ -150,7 +151,7 @@ OUTAGE = _gauge(
 
 
 class _Row(msgspec.Struct, gc=False):
-    """The parts of a certificate's samples that depend only on the first three fields. Times are Unix seconds."""
+    """The cached parts of a certificate's samples, derived from the first three fields. Times are Unix seconds."""
 
     certificate: Certificate
     renewal: RenewalState
@@ -159,38 +160,42 @@ class _Row(msgspec.Struct, gc=False):
     renewals: int
     expires: float | None
     due: float | None
-    late: float | None  # when its renewal is overdue
+    late: float | None
     failures: int
     cause: str
-    identity: str = ""  # written when it is shown for the first time, as `facts`
+    identity: str = ""  # formatted on first use, like `detail_labels`
     facts: str = ""
     number: int = 1
 
     def is_of(self, certificate: Certificate, renewal: RenewalState, policy: Policy) -> bool:
-        """Return whether the row was made from these very values."""
+        """Return True if the row was built from these same objects."""
         return self.certificate is certificate and self.renewal is renewal and self.policy is policy
 
     def is_due(self, now: float) -> bool:
-        """Return whether its renewal is due or failing, or can't be planned."""
+        """Return True if the renewal is due or failing, or can't be planned."""
         return self.failures > 0 or self.due is None or now >= min(self.due, self.late or self.due)
 
     def kept(self) -> Kept:
-        """Return what a forecast needs."""
+        """Return the certificate's input for the outage forecast."""
         expires = math.inf if self.expires is None else self.expires
         return Kept(self.certificate, expires, self.due or 0.0, self.late or 0.0)
 
     def written(self) -> _Row:
-        """Return this row with the text of its labels."""
+        """Format the row's label texts if that has not happened yet, and return the row."""
         if not self.identity:
-            one = self.certificate
-            facts = {"expires": one.expires, "encryption": one.encryption, "serial": one.serial}
+            certificate = self.certificate
+            details = {
+                "expires": certificate.expires,
+                "encryption": certificate.encryption,
+                "serial": certificate.serial,
+            }
             self.identity = _identity(self.labels)
-            self.facts = label_text(with_user_labels(_named(self.labels) | facts, one.labels))
+            self.facts = label_text(with_user_labels(_named(self.labels) | details, certificate.labels))
         return self
 
 
 class _Total(msgspec.Struct):
-    """Stands for the rows of all certificates that one owner has from one issuer."""
+    """The sum of the rows of all certificates that one owner has from one issuer."""
 
     identity: str
     labels: tuple[str, ...]
@@ -199,24 +204,28 @@ class _Total(msgspec.Struct):
 
 
 class CertificateMetrics:
-    """Renders the samples in small steps, because ten thousand certificates have a hundred thousand of them."""
+    """Renders certificate and token metrics in small steps: 10,000 certificates have 100,000 samples."""
 
     def __init__(
         self, cluster: Cluster, state: State, counters: Counters, plans: Plans, reports: Reports, clock: Clock
     ) -> None:
         self._cluster = cluster
-        self._leader: str | None = None  # the last one known
-        self._state, self._counters, self._plans, self._clock = state, counters, plans, clock
+        self._leader: str | None = None  # the last known leader
+        self._state = state
+        self._counters = counters
+        self._plans = plans
+        self._clock = clock
         self._reports = reports
         self._rows: dict[str, _Row] = {}
 
     async def render(self, *, openmetrics: bool, due: bool = False, forecast: Forecaster | None = None) -> list[bytes]:
-        """Return the text of all metric families in pieces, for either format, without OpenMetrics' last line.
+        """Return the text of all metric families in chunks, in either format, without OpenMetrics' last line.
 
-        With `due`, only certificates whose renewal is due or failing have their own series. What all certificates have
-        in common is added up by issuer and owner.
+        With `due_only`, only certificates whose renewal is due or failing have their own series. Metrics that every
+        certificate has are summed by issuer and owner.
         """
-        rows, now = await self._current(), self._clock.now().timestamp()
+        rows = await self._current()
+        now = self._clock.now().timestamp()
         outage = await forecast(row.kept() for row in rows) if forecast else None
         totals: Sequence[_Row | _Total]
         if due:
@@ -224,14 +233,15 @@ class CertificateMetrics:
             rows = await _written(rows, now)
         else:
             rows = await _written(rows, None)
-            # Without what was added up: a certificate's counts would increase there again once it was deleted.
-            totals, counts = rows, {one.labels: one for one in self._counters.all() if not one.is_sum}
-        # While there is no leader, the last one still counts them.
+            # Skip summed counts: a certificate's counts would increase there again once it was deleted.
+            totals = rows
+            counts = {count.labels: count for count in self._counters.all() if not count.is_sum}
+        # While there is no leader, the last leader still counts the certificates.
         self._leader = self._cluster.leader() or self._leader
-        share = int(self._leader == self._cluster.name)
-        certificates = chain(_of_all(totals, share), _of_certificates(rows, now), [self._of_disclosed()])
-        gone = await _gone(totals, counts)
-        others = chain(_of_events(totals, gone, counts, rows), self._of_hosts(due=due), self._of_node(now))
+        leader_factor = int(self._leader == self._cluster.name)
+        certificates = chain(_of_all(totals, leader_factor), _of_certificates(rows, now), [self._of_disclosed()])
+        deleted_labels = await _gone(totals, counts)
+        others = chain(_of_events(totals, deleted_labels, counts, rows), self._of_hosts(due=due), self._of_node(now))
         others = chain(others, await self._of_host_crls(due=due))
         if outage is not None and self._state.loaded.is_set():
             others = chain(others, [(OUTAGE, [("", outage.first.at if outage.first else "+Inf")])])
@@ -246,13 +256,18 @@ class CertificateMetrics:
 
     async def _current(self) -> list[_Row]:
         rows: dict[str, _Row] = {}
-        policy, now, effort = self._plans.policy, self._clock.now(), 0
+        policy = self._plans.policy
+        now = self._clock.now()
+        effort = 0
         for certificate in self._state.certificates.records():
             key = certificate.key
-            row, renewal = self._rows.get(key), self._state.renewals.get(key) or NOTHING_KNOWN
+            row = self._rows.get(key)
+            renewal = self._state.renewals.get(key) or NOTHING_KNOWN
             if row is None or not row.is_of(certificate, renewal, policy):
-                row, effort = _row(certificate, renewal, policy, now), effort + _MAKING
-            rows[key], effort = row, effort + 1
+                row = _row(certificate, renewal, policy, now)
+                effort = effort + _MAKING
+            rows[key] = row
+            effort += 1
             if effort >= _BATCH:
                 await trio.lowlevel.checkpoint()
                 effort = 0
@@ -260,27 +275,31 @@ class CertificateMetrics:
         return list(rows.values())
 
     def _of_disclosed(self) -> tuple[Family, Series]:
-        known = [(self._rows.get(key), disclosure) for key, disclosure in self._state.disclosures.items()]
-        about = (row for row, disclosure in known if row is not None and disclosure.is_about(row.certificate))
-        found = {row.written().identity for row in about}
-        return DISCLOSED, ((identity, 1) for identity in sorted(found))
+        disclosures = [(self._rows.get(key), disclosure) for key, disclosure in self._state.disclosures.items()]
+        affected_rows = (
+            row for row, disclosure in disclosures if row is not None and disclosure.is_about(row.certificate)
+        )
+        identities = {row.written().identity for row in affected_rows}
+        return DISCLOSED, ((identity, 1) for identity in sorted(identities))
 
     def _of_hosts(self, *, due: bool) -> Iterator[tuple[Family, Series]]:
-        """Yield what the agents report. Certificates that no host reports have no series; with `due`, zeros neither."""
+        """Yield the series from agent reports, for certificates that a host reports. `due_only` omits zeros."""
         yield HOSTS, ((label_text({"owner": owner}), number) for owner, number in list(self._reports.hosts().items()))
-        there = self._reports.certificates()
-        reported = {row.written().identity: row.certificate for key, row in self._rows.items() if key in there}
+        reported_keys = self._reports.certificates()
+        reported = {row.written().identity: row.certificate for key, row in self._rows.items() if key in reported_keys}
 
-        def counted(count: Callable[[HostsState], int]) -> Series:
-            standings = ((identity, self._reports.standing(one)) for identity, one in reported.items())
-            counts = ((identity, count(found)) for identity, found in standings if found is not None)
+        def build_host_count_series(count: Callable[[HostsState], int]) -> Series:
+            host_states = (
+                (identity, self._reports.standing(certificate)) for identity, certificate in reported.items()
+            )
+            counts = ((identity, count(host_state)) for identity, host_state in host_states if host_state is not None)
             return ((identity, number) for identity, number in counts if number or not due)
 
-        yield OUTDATED, counted(lambda found: found.outdated)
-        yield NOT_SERVED, counted(lambda found: found.not_served)
+        yield OUTDATED, build_host_count_series(lambda host_state: host_state.outdated)
+        yield NOT_SERVED, build_host_count_series(lambda host_state: host_state.not_served)
 
     async def _of_host_crls(self, *, due: bool) -> list[tuple[Family, Series]]:
-        """Return the series about the CRLs on hosts; with `due`, only about those that expire soon."""
+        """Return the series about the CRLs on hosts; with `due_only`, only about CRLs that expire soon."""
         now = self._clock.now()
         expiry = list[tuple[str, float]]()
         warning = list[tuple[str, float]]()
@@ -297,66 +316,75 @@ class CertificateMetrics:
         yield NODE_TIME, [("", now)]
         yield LOADED, [("", int(self._state.loaded.is_set()))]
         samples: list[tuple[str, float | str]] = []
-        for id, token in self._state.tokens.items():
-            until = _seconds(token.expires)
-            if until is None and token.expires != NEVER:
+        for token_id, token in self._state.tokens.items():
+            expires_at = _seconds(token.expires)
+            if expires_at is None and token.expires != NEVER:
                 continue
-            facts = {"id": id, "username": token.username, "scope": ",".join(token.scope), "expires": token.expires}
-            samples.append((label_text(facts), "+Inf" if until is None else _days(until - now)))
+            labels = {
+                "id": token_id,
+                "username": token.username,
+                "scope": ",".join(token.scope),
+                "expires": token.expires,
+            }
+            samples.append((label_text(labels), "+Inf" if expires_at is None else _days(expires_at - now)))
         yield TOKEN_EXPIRY, samples
 
 
 async def _written(rows: Sequence[_Row], due_at: float | None) -> list[_Row]:
     # Prometheus rejects a series that occurs twice; records of other programs may not match their keys.
-    shown = {row.written().identity: row async for row in Gently(rows) if due_at is None or row.is_due(due_at)}
-    return list(shown.values())
+    unique_rows = {row.written().identity: row async for row in Gently(rows) if due_at is None or row.is_due(due_at)}
+    return list(unique_rows.values())
 
 
 async def _add_up(rows: Sequence[_Row], counts: Collection[Count]) -> tuple[list[_Total], Counts]:
-    """Return what stands for all rows, and the counts of events for it."""
-    totals, sums = dict[tuple[str, ...], _Total](), dict[tuple[str, ...], Counter[str]]()
+    """Return the totals of the rows and the sums of the event counts, both by issuer and owner."""
+    totals = dict[tuple[str, ...], _Total]()
+    sums = dict[tuple[str, ...], Counter[str]]()
     async for row in Gently(rows):
         labels = row.labels[:2]
         total = totals.get(labels) or totals.setdefault(labels, _Total(_identity(labels), labels))
         total.number += 1
         total.renewals += row.renewals
-    async for one in Gently(tuple(counts)):
-        sums.setdefault(one.labels[:2], Counter()).update({event: one[event] for event in EVENTS})
+    async for count in Gently(tuple(counts)):
+        sums.setdefault(count.labels[:2], Counter()).update({event: count[event] for event in EVENTS})
     return list(totals.values()), sums
 
 
 def _of_all(totals: Sequence[_Row | _Total], share: int) -> Iterator[tuple[Family, Series]]:
-    yield TOTAL, ((one.identity, share * one.number) for one in totals)
-    yield MANAGED, ((one.identity, one.number) for one in totals)
-    yield RENEWALS, ((one.identity, one.renewals) for one in totals)
+    yield TOTAL, ((total.identity, share * total.number) for total in totals)
+    yield MANAGED, ((total.identity, total.number) for total in totals)
+    yield RENEWALS, ((total.identity, total.renewals) for total in totals)
 
 
 async def _gone(totals: Sequence[_Row | _Total], counts: Counts) -> Mapping[str, tuple[str, ...]]:
-    """Return the labels, by their text, that only events have: these outlive their certificates for a while."""
-    left = dict.fromkeys(counts)
-    async for one in Gently(totals):
-        left.pop(one.labels, None)
-    return {_identity(labels): labels for labels in left}
+    """Return the labels that only event counts have, by their text. Counts outlive their certificates briefly."""
+    remaining = dict.fromkeys(counts)
+    async for total in Gently(totals):
+        remaining.pop(total.labels, None)
+    return {_identity(labels): labels for labels in remaining}
 
 
 def _of_events(
     totals: Sequence[_Row | _Total], gone: Mapping[str, tuple[str, ...]], counts: Counts, rows: Sequence[_Row]
 ) -> Iterator[tuple[Family, Series]]:
     """Yield the event counts: 0 until something happens."""
-    none = Counter[str]()
+    no_events = Counter[str]()
 
-    def counted(*events: str, more: str = "") -> Series:
-        all = chain(gone.items(), ((one.identity, one.labels) for one in totals))
-        return ((text + more, sum(counts.get(labels, none)[event] for event in events)) for text, labels in all)
+    def build_event_count_series(*events: str, extra_labels: str = "") -> Series:
+        all_labels = chain(gone.items(), ((total.identity, total.labels) for total in totals))
+        return (
+            (text + extra_labels, sum(counts.get(labels, no_events)[event] for event in events))
+            for text, labels in all_labels
+        )
 
-    yield CREATIONS, counted(CREATED)
-    yield REVOCATIONS, counted(REVOKED)
-    yield RENEWED_COUNT, counted(RENEWED)
+    yield CREATIONS, build_event_count_series(CREATED)
+    yield REVOCATIONS, build_event_count_series(REVOKED)
+    yield RENEWED_COUNT, build_event_count_series(RENEWED)
     yield (
         OPERATIONS,
         chain(
-            counted(CREATED, RENEWED, more=',operation="create",status="success"'),
-            counted(REVOKED, more=',operation="revoke",status="success"'),
+            build_event_count_series(CREATED, RENEWED, extra_labels=',operation="create",status="success"'),
+            build_event_count_series(REVOKED, extra_labels=',operation="revoke",status="success"'),
             # Drops to 0 after a success, like a counter after a restart: `increase` sees each failure once.
             ((f'{row.identity},operation="renew",status="error"', row.failures) for row in rows),
         ),
@@ -387,8 +415,8 @@ def _of_certificates(rows: list[_Row], now: float) -> Iterator[tuple[Family, Ser
 
 def _row(certificate: Certificate, renewal: RenewalState, policy: Policy, now: datetime) -> _Row:
     labels = (certificate.issuer, certificate.owner, certificate.domain, certificate.name)
-    known = renewal.of(certificate.fingerprint)
-    planned = _planned(certificate, known, policy, now)
+    current_renewal = renewal.of(certificate.fingerprint)
+    planned = _planned(certificate, current_renewal, policy, now)
     late = ConditionFacts(life=life_of(certificate), plan=planned, client=bool(certificate.acme_account)).late
     return _Row(
         certificate=certificate,
@@ -399,13 +427,13 @@ def _row(certificate: Certificate, renewal: RenewalState, policy: Policy, now: d
         expires=_seconds(certificate.expires),
         due=None if planned is None else planned.due.timestamp(),
         late=None if late is None else late.timestamp(),
-        failures=known.failures,
-        cause=known.cause,
+        failures=current_renewal.failures,
+        cause=current_renewal.cause,
     )
 
 
 def _planned(certificate: Certificate, renewal: RenewalState, policy: Policy, now: datetime) -> RenewalPlan | None:
-    """Return the original plan: a failed attempt postpones the next one, but not this."""
+    """Return the renewal plan without the delays that failed attempts add."""
     try:
         return plan(certificate, RenewalState(leaf=renewal.leaf, ari=renewal.ari), policy, now)
     except (OverflowError, ValueError):  # close to the limits of datetime, such as Go's zero time in a foreign record

@@ -1,6 +1,7 @@
-"""The readiness report, for those who ask for proof: figures that anybody can count again.
+"""Builds the compliance report, whose figures an auditor can verify independently.
 
-Algorithms, keys and purposes are read from the certificates themselves. That takes a while with many, but only once.
+Algorithms, keys and purposes are read from the certificates themselves. That is slow with many certificates, so the
+results are cached.
 """
 
 from __future__ import annotations
@@ -39,18 +40,18 @@ from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import Gently, lone_error, together
 
 _DAY = timedelta(days=1)
-_PATIENCE = 8.0  # seconds for each of the things that take long
+_PATIENCE = 8.0  # for reading certificates, and for reading the audit log
 _AT_ONCE = 16
 _OTHERS = {Verdict.UNKNOWN, Verdict.KNOWN}
-LOOKS_BACK = 90  # days
-LIFETIMES = (100, 47)  # days: the longest that browsers accept from 15 March 2027, and from 15 March 2029
+LOOKS_BACK = 90
+LIFETIMES = (100, 47)  # what browsers accept from 15 March 2027, and from 15 March 2029
 _BOTH = "client auth, server auth"
 _EXPORT_LABELS = {
     EVENTS["host.redeliver"].words: "Had a destination get its certificates again",
     EVENTS["operation.start"].words: "Started a bulk action",
 }
 """The labels of manual actions in the CSV and CycloneDX exports, where they differ. Scripts match on these labels."""
-_SPANS = (0, *LIFETIMES)  # see Pace
+_SPANS = (0, *LIFETIMES)  # 0 stands for the current lifetimes
 _BY_HAND = (
     "certificate.renew",
     "certificate.restore",
@@ -62,7 +63,7 @@ _BY_HAND = (
 
 
 class Leaf(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """What a certificate itself says, as domain/chain.py has it. `purposes` are its extended key usages."""
+    """The properties parsed from a leaf certificate (domain/chain.py). `purposes` are its extended key usages."""
 
     subject: str
     issuer: str
@@ -75,22 +76,22 @@ class Leaf(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @classmethod
     def of(cls, pem: str) -> Leaf:
         """Read the first certificate of a PEM text. Raises ValueError."""
-        one = describe_chain(pem)[0]
+        leaf = describe_chain(pem)[0]
         return cls(
-            subject=one.subject,
-            issuer=intern(one.issuer),
-            key=intern(one.key),
-            signature=intern(one.signature),
-            purposes=intern(", ".join(sorted(one.usages)) or "any"),
-            begins=one.not_before,
-            ends=one.not_after,
+            subject=leaf.subject,
+            issuer=intern(leaf.issuer),
+            key=intern(leaf.key),
+            signature=intern(leaf.signature),
+            purposes=intern(", ".join(sorted(leaf.usages)) or "any"),
+            begins=leaf.not_before,
+            ends=leaf.not_after,
         )
 
 
 class Pace(msgspec.Struct, frozen=True, kw_only=True):
-    """What a lifetime means at a CA: renewals a day, and the share of its tightest rate limit that they need.
+    """The renewals per day at a CA for a given lifetime, and the share of its tightest rate limit that they use.
 
-    `days` is 0 for the lifetimes of today. `used` is None if the CA has no limit.
+    `days` is 0 for the current lifetimes. `used` is None if the CA has no limit.
     """
 
     issuer: str
@@ -102,11 +103,12 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """The report. `counts` has certificates by property, then value; each property covers all that were read.
+    """The compliance report.
 
-    `elsewhere` counts those of others that somebody has seen, by whether they are known (domain/discovery.py).
-    `by_hand` counts what people have done in the last LOOKS_BACK days, by action of the audit log; `all_counted` says
-    whether the log was read as far back. `unread` certificates could not be read in time: the next report goes on.
+    `counts` has certificates by property, then value; each property covers all certificates that were read. `elsewhere`
+    counts discovered certificates that are unmanaged or ignored (domain/discovery.py). `by_hand` counts manual actions
+    of the last AUDIT_LOOKBACK_DAYS days, by audit action; `all_counted` is True if the audit log was read that far
+    back. `unread` certificates could not be read in time: the next report continues with them.
     """
 
     at: datetime
@@ -125,9 +127,15 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     discovered_keys: Mapping[str, int]
 
     def losing(self, issuers: Mapping[str, IssuerConfig]) -> Sequence[Certificate]:
-        """Return those of public CAs that identify servers and clients: their successors are for servers only."""
-        public = {one.name for one in issuers.values() if one.type == ACME and one.ca_bundle is None}
-        return [one for one, leaf in self.certificates if leaf.purposes == _BOTH and one.next_issuer in public]
+        """Return the client-and-server certificates from public CAs, whose successors will be for servers only."""
+        public_issuers = {
+            issuer.name for issuer in issuers.values() if issuer.type == ACME and issuer.ca_bundle is None
+        }
+        return [
+            certificate
+            for certificate, leaf in self.certificates
+            if leaf.purposes == _BOTH and certificate.next_issuer in public_issuers
+        ]
 
     @property
     def chain(self) -> str:
@@ -138,7 +146,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def figures(self) -> Iterator[tuple[str, str, object]]:
-        """All of it as lines: what is counted, the value, and the number."""
+        """The whole report as rows of category, value and number."""
         yield from (("report", "date", self.at.isoformat(timespec="seconds")), ("audit log", "chain", self.chain))
         yield "audit log", "digest", self.audit.digest
         groups = {"certificates": {"all": self.total, "not read": self.unread}, "automation": self.automation}
@@ -148,16 +156,16 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
         for name, values in {**groups, f"by hand in {LOOKS_BACK} days": manual_actions, **self.counts}.items():
             for value, number in values.items():
                 yield name, value, number
-        for one in self.paces:
-            lifetime = f"{one.days} days" if one.days else "today"
-            yield f"renewals a day, lifetime {lifetime}", one.issuer, round(one.per_day, 1)
-            if one.used is not None:
-                yield f"% of its limit, lifetime {lifetime}", one.issuer, round(100 * one.used, 1)
+        for projection in self.paces:
+            lifetime = f"{projection.days} days" if projection.days else "today"
+            yield f"renewals a day, lifetime {lifetime}", projection.issuer, round(projection.per_day, 1)
+            if projection.used is not None:
+                yield f"% of its limit, lifetime {lifetime}", projection.issuer, round(100 * projection.used, 1)
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
 class Witness:
-    """Makes the report, on any node."""
+    """Builds the compliance report. Works on any node."""
 
     base: Base
     store: CertificateStore
@@ -168,118 +176,145 @@ class Witness:
     _leaves: dict[str, Leaf] = attrs.field(factory=dict, init=False)  # by the certificate's fingerprint
 
     async def report(self) -> Evidence:
-        """Look at everything. Raises StorageUnavailable, StorageDenied."""
-        rows, now = await self.catalogue.by_expiry(EVERYTHING), self.base.clock.now()
+        """Collect all figures of the compliance report. Raises StorageUnavailable, StorageDenied."""
+        rows = await self.catalogue.by_expiry(EVERYTHING)
+        now = self.base.clock.now()
         with lone_error():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read, [row.certificate for row in rows])
-                by_hand, all_counted = await self._by_hand(now)
+                manual_actions, all_counted = await self._by_hand(now)
                 audit = await self.audit.verify()
-        seen = await self.activity.sightings.find(EVERYTHING)
-        known = ((row.certificate, self._leaves.get(row.certificate.fingerprint)) for row in rows)
-        found = [(one, leaf) for one, leaf in known if leaf]
-        discovered = [certificate.about for certificate in seen if counts_in_reports(certificate)]
+        all_discovered = await self.activity.sightings.find(EVERYTHING)
+        cached = ((row.certificate, self._leaves.get(row.certificate.fingerprint)) for row in rows)
+        parsed = [(certificate, leaf) for certificate, leaf in cached if leaf]
+        discovered = [certificate.about for certificate in all_discovered if counts_in_reports(certificate)]
         return Evidence(
             at=now,
             total=len(rows),
-            unread=len(rows) - len(found),
+            unread=len(rows) - len(parsed),
             automation=self._automation(rows),
-            elsewhere=_counted([one.verdict for one in seen if one.verdict in _OTHERS]),
-            by_hand=by_hand,
+            elsewhere=_counted(
+                [certificate.verdict for certificate in all_discovered if certificate.verdict in _OTHERS]
+            ),
+            by_hand=manual_actions,
             all_counted=all_counted,
             counts={
-                "key": _counted([leaf.key for _, leaf in found]),
-                "signature": _counted([leaf.signature for _, leaf in found]),
-                "purposes": _counted([leaf.purposes for _, leaf in found]),
-                "owner": _counted([one.owner for one, _ in found]),
+                "key": _counted([leaf.key for _, leaf in parsed]),
+                "signature": _counted([leaf.signature for _, leaf in parsed]),
+                "purposes": _counted([leaf.purposes for _, leaf in parsed]),
+                "owner": _counted([certificate.owner for certificate, _ in parsed]),
             },
             paces=await self._paces([row.certificate for row in rows], now),
             audit=audit,
-            certificates=found,
+            certificates=parsed,
             discovered=discovered,
-            discovered_keys=_counted([key_name(sighting) for sighting in discovered]),
+            discovered_keys=_counted([key_name(certificate) for certificate in discovered]),
         )
 
     async def _read(self, certificates: Sequence[Certificate]) -> None:
-        """Read those that are new, as many as there is time for."""
-        there = {one.fingerprint: one for one in certificates}
-        self._leaves = {name: leaf for name, leaf in self._leaves.items() if name in there}
+        """Parse the certificates that are not cached yet, as many as the timeout allows."""
+        by_fingerprint = {certificate.fingerprint: certificate for certificate in certificates}
+        self._leaves = {
+            fingerprint: leaf for fingerprint, leaf in self._leaves.items() if fingerprint in by_fingerprint
+        }
 
-        async def read(one: Certificate) -> None:
-            stored, _ = await self.store.read_version(one.id)
-            if stored is not None and stored.certificate.fingerprint == one.fingerprint:
+        async def read_leaf(certificate: Certificate) -> None:
+            stored, _ = await self.store.read_version(certificate.id)
+            if stored is not None and stored.certificate.fingerprint == certificate.fingerprint:
                 try:
-                    self._leaves[one.fingerprint] = Leaf.of(stored.cert)
-                except ValueError:  # edited by hand
+                    self._leaves[certificate.fingerprint] = Leaf.of(stored.cert)
+                except ValueError:  # the record was edited manually
                     return
 
         with trio.move_on_after(_PATIENCE):
-            await together(read, [one for name, one in there.items() if name not in self._leaves], at_once=_AT_ONCE)
+            await together(
+                read_leaf,
+                [certificate for fingerprint, certificate in by_fingerprint.items() if fingerprint not in self._leaves],
+                at_once=_AT_ONCE,
+            )
 
     def _automation(self, rows: Sequence[CatalogueRow]) -> Mapping[str, int]:
-        """Count how far each certificate comes without people."""
-        found = Counter[str]()
+        """Count the certificates by the last stage that they reach automatically."""
+        counts = Counter[str]()
         for row in rows:
-            host = "installed" if self.activity.reports.standing(row.certificate) else "renewed"
-            found["wrong" if row.wrong else "served" if row.seen else host] += 1
-        return {name: found[name] for name in ("served", "installed", "renewed", "wrong")}
+            unverified_stage = "installed" if self.activity.reports.standing(row.certificate) else "renewed"
+            if row.wrong:
+                counts["wrong"] += 1
+            elif row.seen:
+                counts["served"] += 1
+            else:
+                counts[unverified_stage] += 1
+        return {name: counts[name] for name in ("served", "installed", "renewed", "wrong")}
 
     async def _by_hand(self, now: datetime) -> tuple[Mapping[str, int], bool]:
-        """Count what people have done, in the audit log: neither this server, nor hosts for themselves."""
-        search, found = AuditSearch(since=milliseconds(now - LOOKS_BACK * _DAY)), Counter[str]()
-        cursor, complete, trouble = "", False, ""
+        """Count manual actions in the audit log, and return whether the whole period was read.
+
+        Actions of this server and of host tokens don't count.
+        """
+        search = AuditSearch(since=milliseconds(now - LOOKS_BACK * _DAY))
+        counts = Counter[str]()
+        cursor = ""
+        complete = False
+        error = ""
         with trio.move_on_after(_PATIENCE):
-            while not (complete or trouble):
+            while not (complete or error):
                 page = await self.audit.search(search, limit=1000, before=cursor)
-                found.update(
-                    one.action
-                    for one in page.entries
-                    if one.action in _BY_HAND
-                    and not (one.refused or one.actor == SYSTEM or one.purpose.startswith(PURPOSE))
+                counts.update(
+                    entry.action
+                    for entry in page.entries
+                    if entry.action in _BY_HAND
+                    and not (entry.refused or entry.actor == SYSTEM or entry.purpose.startswith(PURPOSE))
                 )
-                cursor, complete, trouble = page.cursor, page.complete, page.trouble
-        return {EVENTS[name].words: found[name] for name in _BY_HAND}, complete
+                cursor = page.cursor
+                complete = page.complete
+                error = page.trouble
+        return {EVENTS[name].words: counts[name] for name in _BY_HAND}, complete
 
     async def _paces(self, certificates: Sequence[Certificate], now: datetime) -> Sequence[Pace]:
-        """Return how often renewals come at each CA with the lifetimes of today, and with shorter ones."""
+        """Return the renewal rate at each CA with the current lifetimes, and with shorter lifetimes."""
         window = self.base.context.settings.common.cert_days_renewal
-        numbers = Counter(one.next_issuer for one in certificates)
+        certificate_counts = Counter(certificate.next_issuer for certificate in certificates)
         load = defaultdict[tuple[str, int, Bucket | None], float](float)  # renewals a day; None: all
-        async for one in Gently(certificates):
-            life, issuer = life_of(one), one.next_issuer
-            if life is None:
+        async for certificate in Gently(certificates):
+            lifetime = life_of(certificate)
+            issuer = certificate.next_issuer
+            if lifetime is None:
                 continue
             try:
-                wanted = self.base.state.order_for(issuer, one.identifiers, one, now)
+                order = self.base.state.order_for(issuer, certificate.identifiers, certificate, now)
             except InvalidRequest:  # a record of another program, with names that can't be ordered
                 continue
-            length, buckets = life.length / _DAY, budget.needed(self.budgets.limits(issuer), wanted)
+            lifetime_days = lifetime.length / _DAY
+            buckets = budget.needed(self.budgets.limits(issuer), order)
             for days in _SPANS:
-                often = 1 / _interval(round(min(length, days or length), 1), one.renewal_days or window)
+                renewals_per_day = 1 / _interval(
+                    round(min(lifetime_days, days or lifetime_days), 1), certificate.renewal_days or window
+                )
                 for bucket in (None, *buckets):
-                    load[issuer, days, bucket] += often
+                    load[issuer, days, bucket] += renewals_per_day
         tightest = dict[tuple[str, int], tuple[float, str]]()  # its share, and the limit
         async for (issuer, days, bucket), per_day in Gently(load.items()):
-            if bucket is not None and (limit := self.budgets.limits(issuer).of(bucket.kind)) is not None:
+            limit = None if bucket is None else self.budgets.limits(issuer).of(bucket.kind)
+            if bucket is not None and limit is not None:
                 used = per_day * (limit.interval / _DAY)
                 if used > tightest.get((issuer, days), (0.0, ""))[0]:
                     tightest[issuer, days] = used, bucket.in_words(limit)
         return [
             Pace(
                 issuer=issuer,
-                certificates=numbers[issuer],
+                certificates=certificate_counts[issuer],
                 days=days,
                 per_day=load[issuer, days, None],
                 used=tightest.get((issuer, days), (None, ""))[0],
                 limit=tightest.get((issuer, days), (None, ""))[1],
             )
-            for issuer in sorted(numbers)
+            for issuer in sorted(certificate_counts)
             for days in _SPANS
         ]
 
 
 def key_name(sighting: Sighting) -> str:
-    """Return the key type of a discovered certificate, spelled like `Leaf.key`."""
+    """Return the key type of a discovered certificate, spelled like `LeafCertificateDetails.key`."""
     return sighting.encryption.removesuffix("-0")
 
 
@@ -292,7 +327,7 @@ def _interval(days: float, window: str) -> float:
     """Return how many days after its issuance a certificate with such a lifetime is renewed, on average."""
     begin = datetime(2026, 1, 1)  # noqa: DTZ001 only differences count
     try:
-        found = draw(begin, begin + max(days, 0.1) * _DAY, parse_window(window), "")
+        renewal_window = draw(begin, begin + max(days, 0.1) * _DAY, parse_window(window), "")
     except InvalidRequest:  # a record of another program
         return max(days, 0.1) * 2 / 3
-    return (found.start - begin + (found.end - found.start) / 2) / _DAY
+    return (renewal_window.start - begin + (renewal_window.end - renewal_window.start) / 2) / _DAY

@@ -1,4 +1,4 @@
-"""The CRLs that hosts have reported, and what their expiry means now."""
+"""Evaluates the expiry of the CRLs that hosts have reported."""
 
 from __future__ import annotations
 

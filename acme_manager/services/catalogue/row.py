@@ -22,28 +22,33 @@ from acme_manager.domain.names import searchable
 from acme_manager.domain.renewal_plan import life_of
 from acme_manager.util.concurrency import Gently
 
-BATCH = 500  # rows to look at together
-_SAMPLE, _PARTS = 2000, 64  # rows sampled before sorting, and the most pivots chosen from them
+BATCH = 500
+# Sorting samples this many rows, and chooses at most this many pivots from them.
+_SAMPLE = 2000
+_PARTS = 64
 _DAY = 86400.0
-_labels = lru_cache(maxsize=4096)(split_labels)  # most certificates share theirs with others
+_labels = lru_cache(maxsize=4096)(split_labels)  # most certificates share their labels with others
 _SEARCHED = used_in(Use.SEARCH)
 NAMED = _SEARCHED.index("serial")
-"""How many of the texts in a haystack people have chosen."""
+"""The number of leading lines in a row's search text that hold values chosen by users."""
 NOTHING = "-"
 """Selects an empty value in a query, where an empty text means no filter."""
 
-_SHORTENED = (7.0, 47.0, 100.0, 200.0, 398.0)  # days: short-lived, and the successive limits of the CA/Browser Forum
+_SHORTENED = (7.0, 47.0, 100.0, 200.0, 398.0)  # short-lived, then the CA/Browser Forum's successive limits
 _LONGEST_LIFE = _SHORTENED[-1]
-_OLD_KEY = 2 * 365.0  # days
-_LEAST_RSA = 2048  # bits
-_SLACK = 1.0  # days by which `issued`, the time of our record, may differ from the certificate's own date
+_OLD_KEY = 2 * 365.0
+_LEAST_RSA = 2048
+_SLACK = 1.0  # `issued` is the time of our record, not the certificate's own date
 
 LIFETIMES = (*(f"up to {days:g} days" for days in _SHORTENED), f"over {_LONGEST_LIFE:g} days", "unknown")
 """Classes of lifetimes, from short to long."""
 
 
 class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
-    """One certificate. Times are Unix seconds; unknown ones are infinity, or 0 for `issued`."""
+    """The searchable and sortable data of one certificate.
+
+    Times are Unix seconds; unknown times are infinity, or 0 for `issued`.
+    """
 
     key: str
     certificate: Certificate
@@ -54,18 +59,18 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     expires: float
     issued: float
     due: float = NEVER
-    late: float = 0.0  # when its renewal is overdue; 0: none is planned
+    late: float = 0.0  # 0 if no renewal is planned
     code: Code = Code.UNKNOWN
     wrong: bool = True
-    forced: bool = False  # its renewal is part of an operation
-    behind: bool = False  # a host should have it by now, and does not use it
-    seen: bool = False  # ConditionFacts.seen
+    forced: bool = False  # its renewal is part of a bulk operation
+    behind: bool = False  # a host should use the certificate by now, and does not
+    seen: bool = False  # recently verified as served
     urgency: int = 0
-    searched: str = ""  # `haystack`, once it was needed
+    searched: str = ""
 
     @property
     def haystack(self) -> str:
-        """All searchable text, casefolded; put together when somebody searches."""
+        """All searchable text, casefolded. Built at the first search."""
         if not self.searched:
             self.searched = searchable("\n".join(getattr(self.certificate, field) for field in _SEARCHED))
         return self.searched
@@ -77,31 +82,35 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
 
     @property
     def tone(self) -> Tone:
-        """How its condition is shown."""
+        """The severity of the certificate's condition."""
         return TONES[self.urgency // len(CODES)]
 
     @property
     def kept(self) -> Kept:
-        """What a forecast needs."""
+        """The certificate's input for the outage forecast."""
         return Kept(self.certificate, self.expires, self.due, self.late, self.seen)
 
     def judge(self, condition: Condition, facts: ConditionFacts) -> None:
-        """Store the certificate's condition, and when its renewal is due and late."""
-        plan, late = facts.plan, facts.late
-        self.code, self.wrong, self.urgency = condition.code, condition.tone.wrong, condition.urgency
+        """Store the certificate's condition, and when its renewal is due and overdue."""
+        plan = facts.plan
+        late = facts.late
+        self.code = condition.code
+        self.wrong = condition.tone.wrong
+        self.urgency = condition.urgency
         self.due = NEVER if plan is None else plan.due.timestamp()
         self.late = 0.0 if late is None else late.timestamp()
-        self.forced, self.seen = plan is not None and plan.code == "forced", facts.seen
+        self.forced = plan is not None and plan.code == "forced"
+        self.seen = facts.seen
 
 
 def batches(rows: Sequence[CatalogueRow]) -> AsyncIterator[Sequence[CatalogueRow]]:
-    """Return all rows, many at a time, for an `async for` in which other tasks run."""
+    """Yield the rows in batches, letting other tasks run in between."""
     return Gently(rows[start : start + BATCH] for start in range(0, len(rows), BATCH))
 
 
 def make_row(key: str, certificate: Certificate, issuer: IssuerConfig | None) -> CatalogueRow:
-    """Return the row of a certificate, before `judge` has added its condition."""
-    life = life_of(certificate)
+    """Return the row of a certificate, without its condition, which `set_condition` adds."""
+    validity = life_of(certificate)
     return CatalogueRow(
         key=key,
         certificate=certificate,
@@ -109,18 +118,18 @@ def make_row(key: str, certificate: Certificate, issuer: IssuerConfig | None) ->
         labels=_labels(certificate.labels),
         key_type=intern(key_type_of(certificate)),
         challenge=intern(_challenge(certificate, issuer)),
-        expires=NEVER if life is None else life.end.timestamp(),
-        issued=0.0 if life is None else life.start.timestamp(),
+        expires=NEVER if validity is None else validity.end.timestamp(),
+        issued=0.0 if validity is None else validity.start.timestamp(),
     )
 
 
 def _challenge(certificate: Certificate, issuer: IssuerConfig | None) -> str:
     """Return the certificate's own challenge, else the issuer's."""
-    for chosen in (certificate, issuer):
-        if chosen is not None and chosen.dns_challenge:
-            return f"dns: {chosen.dns_challenge}"
-        if chosen is not None and chosen.http_challenge:
-            return f"http: {chosen.http_challenge}"
+    for source in (certificate, issuer):
+        if source is not None and source.dns_challenge:
+            return f"dns: {source.dns_challenge}"
+        if source is not None and source.http_challenge:
+            return f"http: {source.http_challenge}"
     return ""
 
 
@@ -155,23 +164,23 @@ async def in_order(
     """
     sample = sorted({key(row) for row in rows[:: len(rows) // _SAMPLE + 1]})
     pivots = sample[:: len(sample) // _PARTS + 1]
-    parts: list[list[CatalogueRow]] = [[] for _ in range(2 * len(pivots) + 1)]
+    partitions: list[list[CatalogueRow]] = [[] for _ in range(2 * len(pivots) + 1)]
     async for row in Gently(rows):
         value = key(row)
-        parts[bisect_left(pivots, value) + bisect_right(pivots, value)].append(row)
+        partitions[bisect_left(pivots, value) + bisect_right(pivots, value)].append(row)
     page: list[CatalogueRow] = []
-    for number in reversed(range(len(parts))) if descending else range(len(parts)):
-        part = parts[number]
-        if offset < len(part) and len(page) < limit:
-            ordered = part if number % 2 else sorted(part, key=key, reverse=descending)
+    for index in reversed(range(len(partitions))) if descending else range(len(partitions)):
+        partition = partitions[index]
+        if offset < len(partition) and len(page) < limit:
+            ordered = partition if index % 2 else sorted(partition, key=key, reverse=descending)
             page += ordered[offset : offset + limit - len(page)]
             await trio.lowlevel.checkpoint()
-        offset = max(0, offset - len(part))
+        offset = max(0, offset - len(partition))
     return page
 
 
 def lifetime(row: CatalogueRow) -> str:
-    """Return the class of a certificate's lifetime, one of LIFETIMES."""
+    """Return the class of a certificate's lifetime, one of LIFETIME_CLASSES."""
     return LIFETIMES[-1 if row.life == NEVER else bisect_left(_SHORTENED, row.life - _SLACK)]
 
 
@@ -182,7 +191,7 @@ TRAITS: Mapping[str, Callable[[CatalogueRow], str]] = {
     "challenge": attrgetter("challenge"),
     "profile": attrgetter("certificate.profile"),
     "issued_by": attrgetter("certificate.actual_issuer"),
-    "key": lambda row: "host" if row.certificate.csr else "server",  # who has made it
+    "key": lambda row: "host" if row.certificate.csr else "server",  # where the key was generated
     "client": attrgetter("certificate.acme_client"),
     "lifetime": lifetime,
 }
@@ -196,7 +205,7 @@ def is_long_lifetime(days: float) -> bool:
 
 
 def is_short_rsa_key(key_type: str) -> bool:
-    """Return whether this is an RSA key with fewer than `_LEAST_RSA` bits."""
+    """Return True for an RSA key with fewer than `_MIN_RSA_BITS` bits."""
     bits = key_type.removeprefix("rsa")
     return bits != key_type and bits.isdecimal() and int(bits) < _LEAST_RSA
 
@@ -207,7 +216,7 @@ def _age_of_key(row: CatalogueRow, now: float) -> float:
 
 
 class Weak(msgspec.Struct, frozen=True):
-    """A weakness: a sentence about it, and a function that returns which of some rows have it at a given time."""
+    """A weakness: its description, and a function that selects the rows that have it at a given time."""
 
     sentence: str
     among: Callable[[Sequence[CatalogueRow], float], list[CatalogueRow]]

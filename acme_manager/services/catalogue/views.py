@@ -1,4 +1,4 @@
-"""Queries to the catalogue and their answers, one value for each page of the UI, and how its figures are counted."""
+"""Defines the catalogue's queries and results, one for each page of the UI, and computes their figures."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ _DAY = 86400.0
 
 
 class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Which certificates the table shows: those that match every field that is set.
+    """Selects the certificates for the table: those that match every field that is set.
 
-    `q` contains words that must all occur somewhere; `labels` are required names, each with the required value or None
-    for any; `expiring` is in days from now, `expires` the first and the last time (Unix seconds); `traits` are names
-    from row.TRAITS with a value, NOTHING if empty; `weakness` is one of row.WEAKNESSES; `reported`: whether a host
-    reports it. `sort` is one of row.SORT_KEYS.
+    `q` contains words that must all occur somewhere. `labels` are required names, each with the required value or None
+    for any value. `expiring` is in days from now; `expires` is the first and last expiry time (Unix seconds). `traits`
+    maps names from FILTER_PROPERTIES to a value, or to EMPTY_FILTER_VALUE. `weakness` is a key of WEAKNESSES.
+    `reported` selects by whether a host reports the certificate. `sort` is a key of SORT_KEYS.
     """
 
     q: str = ""
@@ -55,13 +55,15 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     limit: int = 50
 
     def matching(self, rows: Sequence[CatalogueRow], now: float, reported: Collection[str]) -> Sequence[CatalogueRow]:
-        """Return the rows that match, whatever their condition; `reported`: keys of certificates that hosts report.
+        """Return the rows that match, whatever their condition. Hosts report the certificates in `reported_keys`.
 
         One pass per criterion is faster than a single pass for all.
         """
-        for word, *others in words_in(self.q):  # hardly any has others, and asking for them takes as long again
+        for word, *variants in words_in(self.q):  # variants are rare, and checking for them doubles the time
             rows = [
-                row for row in rows if word in row.haystack or (others and any(one in row.haystack for one in others))
+                row
+                for row in rows
+                if word in row.haystack or (variants and any(variant in row.haystack for variant in variants))
             ]
         for name, value in self.traits.items():
             trait = TRAITS[name]
@@ -120,7 +122,7 @@ class CataloguePage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkUnderWay(msgspec.Struct, frozen=True, kw_only=True):
-    """An attempt at a certificate, which may not exist yet (None).
+    """An attempt to issue a certificate. `certificate` is None if it does not exist yet.
 
     `id` is derived from the key: for a named certificate it has only owner and name, unless the certificate exists.
     """
@@ -132,12 +134,12 @@ class WorkUnderWay(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def about(self) -> Certificate:
-        """The certificate, or else what was requested; without names if that is not known."""
+        """The certificate, or else the request for it; without names if the request is not known."""
         return self.certificate or self.attempt.request or Certificate(owner=self.id.owner)
 
 
 class Day(msgspec.Struct, frozen=True):
-    """The number of planned renewals on one day. Some are `forced`: part of an operation."""
+    """The number of planned renewals on one day, of which `forced` are part of a bulk operation."""
 
     date: date
     renewals: int
@@ -145,10 +147,11 @@ class Day(msgspec.Struct, frozen=True):
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
-    """The home page. `wrong` has the most urgent of `wrong_total` certificates with problems.
+    """The data of the home page.
 
-    `following` are those that are due next, without problems or an operation; `requests` are failed requests that left
-    no certificate, newest first. `seen`: how many somebody has seen served within the last day.
+    `wrong` has the most urgent of the `wrong_total` certificates with problems. `following` has the certificates that
+    are due next, without problems or a bulk operation. `requests` are failed requests that left no certificate, newest
+    first. `seen` is the number of certificates that were verified as served within the last day.
     """
 
     at: datetime
@@ -192,7 +195,10 @@ class CryptoInventory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Timeline(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """One bar of the chart. `window` and `planned` are None if no renewal is planned; a forced one has no window."""
+    """A certificate's bar in the lifetime chart.
+
+    `window` and `planned` are None if no renewal is planned. A forced renewal has no window.
+    """
 
     issued: datetime
     expiry: datetime
@@ -210,10 +216,10 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def places(self) -> dict[str, float]:
         """The positions of `window_start`, `window_end`, `planned` (if there is one) and `now`."""
-        at = {"planned": self.planned, "now": self.now}
+        markers = {"planned": self.planned, "now": self.now}
         if self.window is not None:
-            at |= {"window_start": self.window[0], "window_end": self.window[1]}
-        return {name: self.place(instant) for name, instant in at.items() if instant is not None}
+            markers |= {"window_start": self.window[0], "window_end": self.window[1]}
+        return {name: self.place(instant) for name, instant in markers.items() if instant is not None}
 
 
 def timeline(life: Life, plan: RenewalPlan | None, now: datetime) -> Timeline:
@@ -227,8 +233,8 @@ def timeline(life: Life, plan: RenewalPlan | None, now: datetime) -> Timeline:
     )
 
 
-_MOST_VALUES = 100  # per label; the most frequent ones
-_MOST_KEYS = 50  # per weakness
+_MOST_VALUES = 100  # the most frequent values
+_MOST_KEYS = 50
 _COUNTED = {
     "issuers": "issuer",
     "owners": "owner",
@@ -238,7 +244,7 @@ _COUNTED = {
     "issued_by": "issued_by",
     "keys": "key",
     "clients": "client",
-}  # the trait behind each figure
+}
 
 
 async def count_facets(rows: Sequence[CatalogueRow]) -> Facets:
@@ -249,13 +255,14 @@ async def count_facets(rows: Sequence[CatalogueRow]) -> Facets:
 
 async def calendar_of(rows: Sequence[CatalogueRow], now: datetime, days: int) -> list[Day]:
     """Count planned renewals per day from today on, in the zone of `now`. Overdue ones count for today."""
-    renewals, forced = Counter[float](), Counter[float]()
-    ahead = (now.utcoffset() or timedelta()).total_seconds()
-    today = int((now.timestamp() + ahead) // _DAY)
-    until = (today + days) * _DAY - ahead
+    renewals = Counter[float]()
+    forced = Counter[float]()
+    utc_offset = (now.utcoffset() or timedelta()).total_seconds()
+    today = int((now.timestamp() + utc_offset) // _DAY)
+    until = (today + days) * _DAY - utc_offset
     async for batch in batches(rows):
-        renewals.update([(row.due + ahead) // _DAY for row in batch if row.due < until])
-        forced.update([max(today, (row.due + ahead) // _DAY) for row in batch if row.forced and row.due < until])
+        renewals.update([(row.due + utc_offset) // _DAY for row in batch if row.due < until])
+        forced.update([max(today, (row.due + utc_offset) // _DAY) for row in batch if row.forced and row.due < until])
     overdue = sum(count for day, count in renewals.items() if day < today)
     return [
         Day(
@@ -270,19 +277,22 @@ async def calendar_of(rows: Sequence[CatalogueRow], now: datetime, days: int) ->
 async def take_inventory(
     rows: Sequence[CatalogueRow], now: datetime, *, hosts: int, reported: Collection[str]
 ) -> CryptoInventory:
-    """Count certificates by every property in their records. `reported` are the keys of those that hosts report."""
+    """Count certificates by every property in their records. Hosts report the certificates in `reported_keys`."""
     counted = await _count(rows, tuple(_COUNTED))
-    labels, lifetimes, seen_by_hosts = Counter[tuple[str, str]](), Counter[str](), 0
-    weak = {code: list[str]() for code in WEAKNESSES}
+    labels = Counter[tuple[str, str]]()
+    lifetimes = Counter[str]()
+    reported_count = 0
+    keys_by_weakness = {code: list[str]() for code in WEAKNESSES}
     async for batch in batches(rows):
         labels.update([label for row in batch for label in row.labels.items()])
         lifetimes.update(map(lifetime, batch))
-        seen_by_hosts += sum([row.key in reported for row in batch])
-        for code, one in WEAKNESSES.items():
-            weak[code] += [row.key for row in one.among(batch, now.timestamp())]
+        reported_count += sum([row.key in reported for row in batch])
+        for code, rule in WEAKNESSES.items():
+            keys_by_weakness[code] += [row.key for row in rule.among(batch, now.timestamp())]
     by_name: dict[str, dict[str, int]] = {}
     for (name, value), count in labels.most_common():
-        if len(values := by_name.setdefault(name, {})) < _MOST_VALUES:
+        values = by_name.setdefault(name, {})
+        if len(values) < _MOST_VALUES:
             values[value] = count
     return CryptoInventory(
         total=len(rows),
@@ -290,11 +300,16 @@ async def take_inventory(
         labels=dict(sorted(by_name.items())),
         lifetimes={name: lifetimes[name] for name in LIFETIMES if lifetimes[name]},
         hosts=hosts,
-        reported=seen_by_hosts,
+        reported=reported_count,
         weaknesses=[
-            Weakness(code=code, sentence=one.sentence, count=len(weak[code]), keys=weak[code][:_MOST_KEYS])
-            for code, one in WEAKNESSES.items()
-            if weak[code]
+            Weakness(
+                code=code,
+                sentence=rule.sentence,
+                count=len(keys_by_weakness[code]),
+                keys=keys_by_weakness[code][:_MOST_KEYS],
+            )
+            for code, rule in WEAKNESSES.items()
+            if keys_by_weakness[code]
         ],
     )
 
@@ -307,53 +322,61 @@ async def _count(rows: Sequence[CatalogueRow], names: Sequence[str]) -> dict[str
     return counted
 
 
-_WORD = re.compile(r"[^\W\d_]{3,}")  # numbers are no words: any other one would be near
-_MOST_WRONG = 2  # letters that a word may be shorter or longer than what was typed
+_WORD = re.compile(r"[^\W\d_]{3,}")  # excludes numbers, which would all resemble each other
+_MOST_WRONG = 2  # in letters
 
 
 class FoundCertificates(msgspec.Struct, frozen=True):
-    """The certificates that fit best, with their conditions, and the number of all that match."""
+    """The best matches with their conditions, and the total number of matches."""
 
     best: Sequence[tuple[Certificate, Code, Tone]]
     total: int
 
 
 async def find(rows: Sequence[CatalogueRow], text: str, most: int) -> FoundCertificates:
-    """Find certificates by all words in a text, from anywhere in the UI.
+    """Find the certificates that match all words of a text, for the UI's global search.
 
-    First come those with all words in their title, of these the ones that begin with the first word.
+    Certificates with all words in their title rank first, led by titles that begin with the first word.
     """
-    query, words = CatalogueQuery(q=text), words_in(text)
-    leading, named, others = list[CatalogueRow](), list[CatalogueRow](), list[CatalogueRow]()
+    query = CatalogueQuery(q=text)
+    words = words_in(text)
+    prefix_matches = list[CatalogueRow]()
+    title_matches = list[CatalogueRow]()
+    other_matches = list[CatalogueRow]()
     async for batch in batches(rows):
         for row in query.matching(batch, 0.0, ()):
             title = searchable(row.certificate.name or row.certificate.domain)
             begins = any(line.startswith(tuple(words[0])) for line in title.split("\n"))
-            (others if not fits(words, title) else leading if begins else named).append(row)
+            if not fits(words, title):
+                other_matches.append(row)
+            elif begins:
+                prefix_matches.append(row)
+            else:
+                title_matches.append(row)
     best = list[CatalogueRow]()
-    for each in (leading, named, others):
+    for group in (prefix_matches, title_matches, other_matches):
         if len(best) < most:
-            best += await in_order(each, SORT_KEYS["domain"], limit=most - len(best))
-    found = [(row.certificate, row.code, row.tone) for row in best]
-    return FoundCertificates(found, len(leading) + len(named) + len(others))
+            best += await in_order(group, SORT_KEYS["domain"], limit=most - len(best))
+    matches = [(row.certificate, row.code, row.tone) for row in best]
+    return FoundCertificates(matches, len(prefix_matches) + len(title_matches) + len(other_matches))
 
 
 async def words_of(rows: Sequence[CatalogueRow]) -> frozenset[str]:
     """Return the words in the names, owners, issuers and labels of certificates."""
-    found = set[str]()
+    words = set[str]()
     async for batch in batches(rows):
-        found.update(_WORD.findall("\n".join({text for row in batch for text in row.haystack.split("\n")[:NAMED]})))
-    return frozenset(found)
+        words.update(_WORD.findall("\n".join({text for row in batch for text in row.haystack.split("\n")[:NAMED]})))
+    return frozenset(words)
 
 
 def corrected(text: str, known: Collection[str]) -> str:
-    """Return a text with each word that is in no known one replaced by the known one that it resembles most, if any."""
+    """Replace each word that is part of no vocabulary word with the most similar vocabulary word, if any."""
 
-    def better(found: re.Match[str]) -> str:
-        word = found[0]
-        if any(word in one for one in known):
+    def correct_word(match: re.Match[str]) -> str:
+        word = match[0]
+        if any(word in candidate for candidate in known):
             return word
-        near = [one for one in known if abs(len(one) - len(word)) <= _MOST_WRONG]
-        return mistyped(word, near) or word
+        candidates = [candidate for candidate in known if abs(len(candidate) - len(word)) <= _MOST_WRONG]
+        return mistyped(word, candidates) or word
 
-    return _WORD.sub(better, text.casefold())
+    return _WORD.sub(correct_word, text.casefold())

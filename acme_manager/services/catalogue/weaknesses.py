@@ -23,11 +23,11 @@ def weaknesses_of(certificate: SeenCertificate) -> list[str]:
     """Return the codes of a discovered certificate's weaknesses, as in `WEAKNESSES` of the catalogue."""
     if not counts_in_reports(certificate):
         return []
-    facts = certificate.about
+    details = certificate.about
     codes = []
-    if is_short_rsa_key(key_type_for(facts.encryption)):
+    if is_short_rsa_key(key_type_for(details.encryption)):
         codes.append("short_rsa")
-    if is_long_lifetime((facts.ends - facts.begins) / DAY):
+    if is_long_lifetime((details.ends - details.begins) / DAY):
         codes.append("long_life")
     return codes
 

@@ -14,7 +14,7 @@ from acme_manager.services.runtime.dependencies import Base
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CatalogueServices:
-    """Everything that exists, to look through."""
+    """The services that list and count certificates and hosts."""
 
     catalogue: Catalogue
     hosts: Hosts
@@ -22,8 +22,10 @@ class CatalogueServices:
 
 
 def make_catalogue(base: Base, activity: ActivityServices, plans: Plans) -> CatalogueServices:
-    """Make the tables of certificates and hosts."""
-    state, clock, reports = base.state, base.clock, activity.reports
+    """Build the catalogues of certificates and hosts, and register their background tasks."""
+    state = base.state
+    clock = base.clock
+    reports = activity.reports
     catalogue = Catalogue(CurrentRows(base, plans, reports))
     base.duties.follow(catalogue.following)
     base.duties.always.run(catalogue.run)

@@ -127,14 +127,14 @@ class TlsaMonitor:
         checked: set[str] = set()
         due = await self._due()
 
-        async def check(certificate: Certificate) -> None:
+        async def check_and_mark_done(certificate: Certificate) -> None:
             await self._check(certificate)
             checked.add(certificate.key)
 
         with trio.move_on_after(_RUN_TIMEOUT_SECONDS):
-            await together(check, due, at_once=_MAX_CONCURRENT_LOOKUPS)
-        wanted = {certificate.key for certificate in due}
-        await self._results.tidy(lambda key, _: key not in wanted)
+            await together(check_and_mark_done, due, at_once=_MAX_CONCURRENT_LOOKUPS)
+        due_keys = {certificate.key for certificate in due}
+        await self._results.tidy(lambda key, _: key not in due_keys)
         return {"certificates checked": len(checked)}
 
     async def forget_absent_names(self, reload: Bell, check_now: Bell) -> None:
@@ -145,7 +145,8 @@ class TlsaMonitor:
             check_now.ring()
 
     def _ports(self, certificate: Certificate) -> set[int]:
-        if PORTS_LABEL in certificate.labels and (value := split_labels(certificate.labels).get(PORTS_LABEL)):
+        value = split_labels(certificate.labels).get(PORTS_LABEL) if PORTS_LABEL in certificate.labels else None
+        if value:
             return {int(port) for port in re.findall(r"\b[0-9]{1,5}\b", value)}  # `none` has no ports
         ports = {SMTP_PORT, HTTPS_PORT} if certificate.reuse_key else set()
         for _, installed in self.reports.of(certificate.id):
@@ -160,15 +161,15 @@ class TlsaMonitor:
             return ()
         now = trio.current_time()
         self._skip_until = {name: until for name, until in self._skip_until.items() if until > now}
-        known: list[Certificate] = []
+        with_records: list[Certificate] = []
         others: list[Certificate] = []
         async for certificate in self.base.state.certificates.each():
             names = self.names_of(certificate)
             if names and self._results.text(certificate.key) is not None:
-                known.append(certificate)
+                with_records.append(certificate)
             elif any(name not in self._skip_until for name in names):
                 others.append(certificate)
-        return [*known, *others]
+        return [*with_records, *others]
 
     async def _check(self, certificate: Certificate) -> None:
         previous = self.result_of(certificate)
@@ -179,10 +180,10 @@ class TlsaMonitor:
         for name in ports:
             if name in self._skip_until and name not in known_names:
                 continue
-            found = await self._look_up(name)
-            if found:
-                records[name] = found
-            elif found is None and name in known_names:
+            name_records = await self._look_up(name)
+            if name_records:
+                records[name] = name_records
+            elif name_records is None and name in known_names:
                 statuses[name] = known_names[name]
             else:
                 self._skip_until[name] = trio.current_time() + _ABSENT_RECHECK_SECONDS
@@ -219,20 +220,23 @@ class TlsaMonitor:
         keeps_key = self.key_reuse.at_renewal(current).keep
         keeps_ca = current.next_issuer == current.actual_issuer
         statuses = dict(earlier_statuses)
-        for name, found in records.items():
-            if status := evaluate(found, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca):
+        for name, name_records in records.items():
+            status = evaluate(name_records, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca)
+            if status:
                 statuses[name] = status
         result = TlsaResult(record_to_publish=str(record_to_publish(chain[0])), statuses=statuses)
         if result != self.result_of(current):
             self._results.put(current.key, result)
 
     def _alert(self, certificate: Certificate, result: TlsaResult, status: TlsaStatus) -> Trouble:
-        names = listed(sorted(name for name, found in result.statuses.items() if found is status))
+        names = listed(sorted(name for name, name_status in result.statuses.items() if name_status is status))
         if status is TlsaStatus.MISMATCH:
             reason = f"No TLSA record at {names} matches the certificate, so DANE clients refuse the connection"
         elif status is TlsaStatus.NEXT_KEY_MISMATCH:
-            why_replaced = self.key_reuse.at_renewal(certificate).reason
-            reason = f"The TLSA record at {names} pins the key, and the next renewal replaces the key ({why_replaced})"
+            replacement_reason = self.key_reuse.at_renewal(certificate).reason
+            reason = (
+                f"The TLSA record at {names} pins the key, and the next renewal replaces the key ({replacement_reason})"
+            )
         elif status is TlsaStatus.NEXT_CA_MISMATCH:
             reason = f"The TLSA record at {names} pins the CA, and '{certificate.next_issuer}' issues the renewal"
         else:

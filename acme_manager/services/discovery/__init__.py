@@ -1,1 +1,1 @@
-"""Certificates that others have seen somewhere, whoever issued them, and what they are to us."""
+"""Certificate discovery: certificates found on hosts and networks, from any issuer, and whether they are managed."""

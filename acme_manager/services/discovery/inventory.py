@@ -1,7 +1,7 @@
-"""What was seen where: told by agents, scanners and people, shared by all nodes, and kept in storage.
+"""Keeps the inventory of discovered certificates, which agents, scanners and users submit.
 
-Each sighting is an entry of the shared map. Storage has them in a limited number of records, written soon after a
-change. Nothing but what people are told depends on them.
+Each observation (one certificate at one location) is an entry of the shared map. Storage holds the observations in a
+fixed number of shards, written soon after a change. Only the UI and notifications depend on this data.
 """
 
 from __future__ import annotations
@@ -48,21 +48,26 @@ from acme_manager.util.concurrency import Checkpoints, Gently, aside
 
 _PREFIX = "sighting/"
 IGNORED_PREFIX = "left-alone/"
-_FEW = 10  # certificates to read at once; more are read in a thread
-_MOST, _LARGEST = 50_000, 10_000_000  # sightings of an owner's sources, and characters in their names
-_MOST_OF_ALL = 2  # times as many are kept of all owners
-_MOST_CHANGES = 4 * _MOST  # a day
+_FEW = 10  # more are parsed in a thread
+# Limits for the observations from one owner's sources.
+_MOST = 50_000
+_LARGEST = 10_000_000
+_MOST_OF_ALL = 2  # all owners together may have this many times as much
+_MOST_CHANGES = 4 * _MOST
 _MOST_LEFT = 1000
-_PARTS = 1024  # records in storage
-_LATE, _SOON = 14 * DAY, 5  # before its end, and in this part of its life, a certificate should have been replaced
-_MOST_TOLD = 1000  # certificates to look for their owners
+_PARTS = 1024
+# A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
+_LATE = 14 * DAY
+_SOON = 5
+_MOST_TOLD = 1000  # for which the owners are looked up
 
 
 class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A certificate with all places where it was seen. `ours` is the key of the record that it belongs to.
+    """A discovered certificate with all locations where it was seen.
 
-    `partly`: it has names that are not those of whoever looks at it. `protected_by` are other teams that protect
-    one of its names. `replaced`: this server has not issued it, but manages a newer certificate for its names.
+    `ours` is the key of the managed certificate that it belongs to. `left` says why and until when it is ignored.
+    `partly` is True if it also has names that the viewer does not own. `protected_by` are other teams that protect one
+    of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names.
     """
 
     verdict: Verdict
@@ -75,22 +80,22 @@ class SeenCertificate(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def about(self) -> Sighting:
-        """What all of them say about it."""
+        """The first observation, for the certificate details that all observations share."""
         return self.seen[0]
 
     @property
     def names(self) -> Sequence[str]:
-        """Its names."""
+        """The certificate's subject names."""
         return self.about.names.split(",")
 
     @property
     def served(self) -> Sequence[str]:
-        """Where clients get it."""
-        return [one.place for one in self.seen if one.served]
+        """The locations that serve the certificate to clients."""
+        return [observation.place for observation in self.seen if observation.served]
 
 
 class News(msgspec.Struct, frozen=True):
-    """What an owner should know: what nobody knew until yesterday, and what clients still get, but not for long."""
+    """The certificates to notify an owner about: first discovered yesterday, or still in use and expiring soon."""
 
     new: Sequence[SeenCertificate] = ()
     ending: Sequence[SeenCertificate] = ()
@@ -98,40 +103,46 @@ class News(msgspec.Struct, frozen=True):
 
 @attrs.define(eq=False, repr=False)
 class Sightings:
-    """All of them. Every node has them; only the leader writes. Enter `following` before use."""
+    """Holds all discovered certificates. Every node has them; only the leader writes.
+
+    Enter `watch_shared_map` before use.
+    """
 
     base: Base
     _seen: SharedTable[Sighting] = attrs.field(init=False)
-    _left: SharedTable[Left] = attrs.field(init=False)  # by what they have in common (Sighting.subject)
+    _left: SharedTable[Left] = attrs.field(init=False)  # by the observations' `subject`
     _names: Index = attrs.field(init=False)
-    _due: set[int] | None = attrs.field(default=None, init=False)  # parts to write to storage; None: it is not read
-    _places: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)  # keys of `_seen` by certificate
-    _touched: set[str] = attrs.field(factory=set, init=False)  # certificates to judge
+    _due: set[int] | None = attrs.field(default=None, init=False)  # None until storage has been read
+    _places: dict[str, tuple[str, ...]] = attrs.field(factory=dict, init=False)  # by certificate
+    _touched: set[str] = attrs.field(factory=set, init=False)  # to classify again
     _judged: dict[str, SeenCertificate] = attrs.field(factory=dict, init=False)  # by certificate
-    _rows: Sequence[SeenCertificate] = attrs.field(default=(), init=False)  # the same, the most urgent first
-    _version: tuple[int, ...] = attrs.field(default=(), init=False)  # of what `_news` follow from
-    _news: Mapping[str | None, News] = attrs.field(factory=dict, init=False)  # by owner; None: for administrators
-    _gone: dict[str, int] = attrs.field(factory=dict, init=False)  # since when it was there: its service may be back
-    _day: int = attrs.field(default=0, init=False)  # that the next one is about
+    _rows: Sequence[SeenCertificate] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
+    _version: tuple[int, ...] = attrs.field(default=(), init=False)  # of their inputs
+    _news: Mapping[str | None, News] = attrs.field(factory=dict, init=False)  # by owner; None: admins
+    _gone: dict[str, int] = attrs.field(factory=dict, init=False)  # by subject: the service may return
+    _day: int = attrs.field(default=0, init=False)  # the day that `_changes` counts
     _changes: Counter[str] = attrs.field(factory=Counter, init=False)  # by owner
     _turn: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
-        ring, certificates = self.base.ring, self.base.state.certificates
+        ring = self.base.ring
+        certificates = self.base.state.certificates
         self._seen = SharedTable(Entries(ring, _PREFIX, read_sighting))
         self._left = SharedTable(Entries(ring, IGNORED_PREFIX, Left))
         self._names = Index(certificates, lambda certificate: tuple(map(hash, _names_of(certificate))))
 
     @contextmanager
     def following(self) -> Iterator[None]:
-        """Follow the shared map while the block runs."""
+        """Track changes of the shared map while the block runs."""
         with self._seen.entries.watched_by(self._changed), self._left.following():
             yield
 
     def _changed(self, key: str, new: Sighting | None) -> None:
         old = self._seen.get(key)
         if old is not None and (new is None or new.certificate != old.certificate):
-            self._places[old.certificate] = tuple(one for one in self._places[old.certificate] if one != key)
+            self._places[old.certificate] = tuple(
+                other_key for other_key in self._places[old.certificate] if other_key != key
+            )
             self._touched.add(old.certificate)
         if new is None:
             self._seen.remove(key)
@@ -142,10 +153,12 @@ class Sightings:
             self._places[new.certificate] = (*self._places.get(new.certificate, ()), key)
 
     async def take(self, owner: str, told: Findings, *, reporter: str = "") -> None:
-        """As the leader, note what a source of an owner has seen. Raises InvalidRequest, Conflict, NotLeader, NoQuorum.
+        """As the leader, record the certificates that one of an owner's sources has seen.
 
-        What is known already is noted once a day. `reporter` is the ID of the caller's token, or WEB_UI. A reporter
-        replaces and removes only its own sightings, and those whose token no longer exists.
+        Unchanged observations are refreshed once a day. `reporter` is the ID of the caller's token, or WEB_UI. A
+        reporter replaces and removes only its own observations, and those whose token no longer exists.
+
+        Raises InvalidRequest, Conflict, NotLeader, NoQuorum.
         """
         if self.base.ring.format() < formats.SIGHTINGS:
             raise Conflict(
@@ -153,27 +166,32 @@ class Sightings:
                 "first"
             )
         now = self._now()
-        found = await aside(len(told.found) > _FEW, read_findings, told, owner, now, reporter)
+        submitted = await aside(len(told.found) > _FEW, read_findings, told, owner, now, reporter)
         source = self._seen.by_key(source_of(owner, told.by))
-        before = {key: sighting for key, sighting in source.items() if self._may_replace(reporter, sighting)}
-        gone = before.keys() - found.keys()
+        previous = {key: observation for key, observation in source.items() if self._may_replace(reporter, observation)}
+        removed_keys = previous.keys() - submitted.keys()
         if not told.complete:
-            locations = {sighting.location for sighting in found.values()}
-            gone = {key for key in gone if before[key].location in locations}
-        self._require_room(owner, [one for key, one in found.items() if key not in before])
-        self._count(owner, len(found.keys() - before.keys()) + len(gone), now)
-        for key in gone:
-            self._gone[before[key].subject] = before[key].since
+            locations = {observation.location for observation in submitted.values()}
+            removed_keys = {key for key in removed_keys if previous[key].location in locations}
+        self._require_room(owner, [observation for key, observation in submitted.items() if key not in previous])
+        self._count(owner, len(submitted.keys() - previous.keys()) + len(removed_keys), now)
+        for key in removed_keys:
+            self._gone[previous[key].subject] = previous[key].since
             self._forget(key)
         for subject in [*self._gone][:-_MOST]:
             del self._gone[subject]
-        async for key, one in Gently(found.items()):
-            known = before.get(key)
-            since = known.since if known is not None and known.names == one.names else self._gone.get(one.subject, now)
-            one = replace(one, since=since)  # noqa: PLW2901
-            if known is not None and replace(one, seen=known.seen) == known and one.seen - known.seen < DAY:
-                continue
-            self._seen.entries.put(key, one)
+        async for key, observation in Gently(submitted.items()):
+            existing = previous.get(key)
+            if existing is not None and existing.names == observation.names:
+                since = existing.since
+            else:
+                since = self._gone.get(observation.subject, now)
+            updated = replace(observation, since=since)
+            if existing is not None:
+                is_unchanged = replace(updated, seen=existing.seen) == existing
+                if is_unchanged and updated.seen - existing.seen < DAY:
+                    continue
+            self._seen.entries.put(key, updated)
             self._note(key)
 
     def _may_replace(self, reporter: str, sighting: Sighting) -> bool:
@@ -182,20 +200,26 @@ class Sightings:
         return sighting.reporter != WEB_UI and self.base.state.tokens.get(sighting.reporter) is None
 
     def _require_room(self, owner: str, new: Collection[Sighting]) -> None:
-        """Raise InvalidRequest if there is no room: what one owner sends takes none from others."""
-        for known, times in ((self._seen.of(short(owner)), 1), (self._seen.records(), _MOST_OF_ALL)) if new else ():
-            size = sum(len(one.names) for one in (*known, *new))
-            if len(known) + len(new) > _MOST * times or size > _LARGEST * times:
-                told = (
-                    f"the limit for discovered certificates is reached, with {len(known):,} stored: submit fewer "
+        """Raise InvalidRequest if the owner's limit or the global limit would be exceeded.
+
+        The owner's limit keeps one owner's submissions from displacing those of others.
+        """
+        if not new:
+            return
+        for existing, factor in ((self._seen.of(short(owner)), 1), (self._seen.records(), _MOST_OF_ALL)):
+            size = sum(len(observation.names) for observation in (*existing, *new))
+            if len(existing) + len(new) > _MOST * factor or size > _LARGEST * factor:
+                message = (
+                    f"the limit for discovered certificates is reached, with {len(existing):,} stored: submit fewer "
                     "certificates, or wait until old entries expire"
                 )
-                raise InvalidRequest(told, "found")
+                raise InvalidRequest(message, "found")
 
     def _count(self, owner: str, changes: int, now: int) -> None:
-        """Raise RateLimited if an owner's sources change their minds too often: all nodes remember that for a day."""
+        """Count an owner's changes, and raise RateLimited if there are too many: all nodes retain each for a day."""
         if self._day != now // DAY:
-            self._day, self._changes = now // DAY, Counter()
+            self._day = now // DAY
+            self._changes = Counter()
         if changes and self._changes[owner] + changes > _MOST_CHANGES:
             raise RateLimited(
                 "too many discovered certificates were added or removed for this owner today: try again tomorrow (UTC)",
@@ -204,7 +228,7 @@ class Sightings:
         self._changes[owner] += changes
 
     async def leave(self, certificate: SeenCertificate, why: str, by: str, until: int) -> None:
-        """As the leader, have nobody told of a certificate, and of those that replace it. Raises InvalidRequest."""
+        """As the leader, suppress notifications about a certificate and its successors. Raises InvalidRequest."""
         if certificate.protected_by:
             teams = ", ".join(f"'{team}'" for team in certificate.protected_by)
             raise InvalidRequest(
@@ -233,15 +257,15 @@ class Sightings:
         self._touched.add(certificate.about.certificate)
 
     async def tidy(self) -> None:
-        """As the leader, forget what is over. Raises NotLeader, NoQuorum."""
+        """As the leader, remove outdated observations and expired ignore rules. Raises NotLeader, NoQuorum."""
         now = int(self.base.clock.passed().timestamp())
-        async for key, one in Gently(tuple(self._seen.items())):
-            if one.is_over(now):
+        async for key, observation in Gently(tuple(self._seen.items())):
+            if observation.is_over(now):
                 self._forget(key)
-        await self._left.entries.tidy(lambda _, one: one.until < now)
+        await self._left.entries.tidy(lambda _, rule: rule.until < now)
 
     def forget(self, owner: str, host: str) -> None:
-        """As the leader, forget what the agent of a host has seen there."""
+        """As the leader, remove all observations that a host's agent has submitted."""
         for key in self._seen.by_key(source_of(owner, AGENT.format(host))):
             self._forget(key)
 
@@ -256,176 +280,206 @@ class Sightings:
     def _now(self) -> int:
         return int(self.base.clock.now().timestamp())
 
-    # --- for people ----------------------------------------------------------------------------------------------
+    # --- queries and notifications -------------------------------------------------------------------------------
 
     async def find(self, access: Access) -> Sequence[SeenCertificate]:
-        """Return what is visible, unknown ones first: for an owner, what has its names, or what its sources have seen.
+        """Return the visible discovered certificates, unmanaged certificates first.
 
-        Of the latter, only its own places. A limited token sees only those of the owner's that its patterns cover.
+        An owner sees certificates with its names. It also sees certificates that its own sources found, but only at
+        these locations. A limited token sees only those of the owner's certificates that its patterns cover.
         """
         await self.look()
         return await self._seen_by(access, self._rows)
 
     async def get(self, access: Access, certificate: str) -> SeenCertificate:
-        """Return a certificate by its ID (Sighting.certificate). Raises NotFound."""
-        for one in await self.find(access):
-            if one.about.certificate == certificate:
-                return self.current(one, access)
+        """Return a discovered certificate by its ID, the `certificate` field of its observations. Raises NotFound."""
+        for entry in await self.find(access):
+            if entry.about.certificate == certificate:
+                return self.current(entry, access)
         raise NotFound(
             "discovery has not found this certificate recently, or you lack permission to view it: "
             "see the Discovery page for the current list"
         )
 
     def current(self, one: SeenCertificate, access: Access) -> SeenCertificate:
-        """Return what a certificate is at this moment: our own may have changed since somebody has looked at all."""
-        now = self._judge(one.seen, self._now())
-        sees = access.owner is None or now.ours.startswith(f"{access.owner}/")
+        """Classify one entry again, because managed certificates may have changed since the last full run."""
+        fresh = self._judge(one.seen, self._now())
+        can_view_managed = access.owner is None or fresh.ours.startswith(f"{access.owner}/")
         teams = dict(self.base.state.teams.items())
         protected_by = () if access.owner is None else protecting_teams(teams, access.owner, one.names)
-        return replace(now, ours=now.ours if sees else "", partly=one.partly, protected_by=protected_by)
+        return replace(fresh, ours=fresh.ours if can_view_managed else "", partly=one.partly, protected_by=protected_by)
 
     def news(self, mine: Callable[[str], bool] | None) -> News:
-        """Return what the owners that are `mine` should know, or an administrator."""
+        """Return the notifications for the owners that `is_selected_owner` accepts; None selects administrators."""
         if mine is None:
             return self._news.get(None, News())
-        found = [one for owner, one in self._news.items() if owner is not None and mine(owner)]
-        new = {it.about.certificate: it for one in found for it in one.new}
-        return News([*new.values()], [*{it.about.certificate: it for one in found for it in one.ending}.values()])
+        selected = [notices for owner, notices in self._news.items() if owner is not None and mine(owner)]
+        new = {entry.about.certificate: entry for notices in selected for entry in notices.new}
+        expiring = {entry.about.certificate: entry for notices in selected for entry in notices.ending}
+        return News(list(new.values()), list(expiring.values()))
 
     async def look(self) -> None:
-        """Find out what has changed is by now. Raises StillStarting until this node knows all certificates."""
+        """Classify the certificates whose observations changed. Raises StillStarting until the state is loaded."""
         self.base.state.require_loaded()
         async with self._turn:
             if not self._touched:
                 return
-            now, turns = self._now(), Checkpoints()
+            now = self._now()
+            checkpoints = Checkpoints()
             await self.base.state.serials.prepare()
             await self._names.prepare()
             while self._touched:
                 certificate = self._touched.pop()
-                if places := self._places.get(certificate):
-                    seen = [one for key in places if (one := self._seen.get(key)) is not None]
-                    self._judged[certificate] = self._judge(seen, now)
+                observation_keys = self._places.get(certificate)
+                if observation_keys:
+                    candidates = map(self._seen.get, observation_keys)
+                    observations = [observation for observation in candidates if observation is not None]
+                    self._judged[certificate] = self._judge(observations, now)
                 else:
                     self._places.pop(certificate, None)
                     self._judged.pop(certificate, None)
-                await turns.take()
+                await checkpoints.take()
             self._rows = sorted(self._judged.values(), key=lambda row: _ORDER[row.verdict] + row.about.ends)
 
     def _judge(self, seen: Sequence[Sighting], now: int) -> SeenCertificate:
-        first, names = seen[0], seen[0].names.split(",")
-        same = (one for one in self.base.state.serials.find(first.serial) if not _names_of(one).isdisjoint(names))
-        known, newer = next(same, None), None
-        if known is None:
+        first = seen[0]
+        names = seen[0].names.split(",")
+        matches = (
+            managed
+            for managed in self.base.state.serials.find(first.serial)
+            if not _names_of(managed).isdisjoint(names)
+        )
+        issued = next(matches, None)
+        newer = None
+        if issued is None:
             covering = {*names, *map(wildcard_for, names)}
             newer = successor_of(
                 first, (record for name in sorted(covering) for record in self._names.find(hash(name)))
             )
-        left = self._left.get(first.subject) if len(self._left) else None
-        verdict = judge(seen, known, newer, left, now)
-        ours = known or newer if verdict in {Verdict.OURS, Verdict.OLD} else None
-        replaced = verdict is Verdict.OURS and known is None
-        key = ours.key if ours else ""
-        return SeenCertificate(verdict=verdict, seen=tuple(seen), ours=key, left=left, replaced=replaced)
+        ignore_rule = self._left.get(first.subject) if len(self._left) else None
+        verdict = judge(seen, issued, newer, ignore_rule, now)
+        related = (issued or newer) if verdict in {Verdict.OURS, Verdict.OLD} else None
+        replaced = verdict is Verdict.OURS and issued is None
+        key = related.key if related else ""
+        return SeenCertificate(verdict=verdict, seen=tuple(seen), ours=key, left=ignore_rule, replaced=replaced)
 
     async def _seen_by(self, access: Access, rows: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
-        if (owner := access.owner) is None:
+        owner = access.owner
+        if owner is None:
             return rows
         certificate_names = set[str]()
         async for certificate in Gently(self.base.state.certificates.of(owner)):
             certificate_names |= _names_of(certificate)
         owned = OwnedNames(self.base.state.team(owner), certificate_names)
-        found = list[SeenCertificate]()
+        visible = list[SeenCertificate]()
         async for row in Gently(rows):
             main, *others = row.names
             if access.limited and not access.covers(Certificate(owner=owner, domain=main, san=",".join(others))):
                 continue
             is_owned = [name in owned for name in row.names]
-            seen = row.seen if any(is_owned) else [sighting for sighting in row.seen if sighting.owner == owner]
-            if seen:
-                found.append(replace(row, seen=seen, partly=not all(is_owned)))
-        return found
+            observations = (
+                row.seen if any(is_owned) else [observation for observation in row.seen if observation.owner == owner]
+            )
+            if observations:
+                visible.append(replace(row, seen=observations, partly=not all(is_owned)))
+        return visible
 
     async def tell(self) -> None:
-        """Judge all by the certificates that there are now, and find out what is news, and for whom."""
+        """Classify all entries against the current managed certificates, and compute each owner's notifications."""
         version = (self._seen.changes, self._left.changes, self.base.state.certificates.changes, self._now() // DAY)
         if version == self._version:
             return
-        before = {one.about.certificate for one in self._rows if one.verdict is Verdict.OURS}
+        previously_managed = {row.about.certificate for row in self._rows if row.verdict is Verdict.OURS}
         self._touched.update(self._places)
         await self.look()
         self._version = version
-        now, first, last = self._now(), dict[tuple[str, str], int](), Counter[str]()
+        now = self._now()
+        first_seen = dict[tuple[str, str], int]()
+        latest_expiry = Counter[str]()
         today = now - now % DAY
-        async for one in Gently(self._seen.records()):
-            first[one.issuer, one.names] = min(one.since, first.get((one.issuer, one.names), now))
-            last[one.names] = max(one.ends, last[one.names])
-        new, ending = dict[str, SeenCertificate](), dict[str, SeenCertificate]()
+        async for observation in Gently(self._seen.records()):
+            first_seen[observation.issuer, observation.names] = min(
+                observation.since, first_seen.get((observation.issuer, observation.names), now)
+            )
+            latest_expiry[observation.names] = max(observation.ends, latest_expiry[observation.names])
+        new = dict[str, SeenCertificate]()
+        expiring = dict[str, SeenCertificate]()
         async for row in Gently(self._rows):
-            about = row.about
-            if row.verdict is Verdict.UNKNOWN and about.certificate in before and all(one.logged for one in row.seen):
-                if self.base.ring.leads():  # it was deleted here, and no log says so
-                    for one in row.seen:
-                        self._forget(one.key)
+            details = row.about
+            if (
+                row.verdict is Verdict.UNKNOWN
+                and details.certificate in previously_managed
+                and all(observation.logged for observation in row.seen)
+            ):
+                if self.base.ring.leads():  # the managed certificate was deleted; only CT logs list it
+                    for observation in row.seen:
+                        self._forget(observation.key)
                 continue
-            if row.verdict is Verdict.UNKNOWN and today - DAY <= first[about.issuer, about.names] < today:
-                new[about.certificate] = row
-            late = about.ends - now < min(_LATE, (about.ends - about.begins) // _SOON)
-            used = row.served or (about.ends == last[about.names] and not all(one.logged for one in row.seen))
-            if late and used and row.verdict in {Verdict.UNKNOWN, Verdict.OLD}:
-                ending[about.certificate] = row
-        ours = await self._in_our_domains([*(new | ending).values()])
-        found: dict[str | None, Sequence[SeenCertificate]] = {None: ours}
-        for owner in self.base.state.certificates.owners() | self.base.state.teams.keys() if ours else ():
-            found[owner] = await self._seen_by(Access(owner), ours[:_MOST_TOLD])
+            if row.verdict is Verdict.UNKNOWN and today - DAY <= first_seen[details.issuer, details.names] < today:
+                new[details.certificate] = row
+            expires_soon = details.ends - now < min(_LATE, (details.ends - details.begins) // _SOON)
+            is_in_use = row.served or (
+                details.ends == latest_expiry[details.names] and not all(observation.logged for observation in row.seen)
+            )
+            if expires_soon and is_in_use and row.verdict in {Verdict.UNKNOWN, Verdict.OLD}:
+                expiring[details.certificate] = row
+        relevant = await self._in_our_domains([*(new | expiring).values()])
+        rows_by_owner: dict[str | None, Sequence[SeenCertificate]] = {None: relevant}
+        for owner in self.base.state.certificates.owners() | self.base.state.teams.keys() if relevant else ():
+            rows_by_owner[owner] = await self._seen_by(Access(owner), relevant[:_MOST_TOLD])
         self._news = {
-            owner: News(*([row for row in rows if row.about.certificate in kind] for kind in (new, ending)))
-            for owner, rows in found.items()
+            owner: News(*([row for row in rows if row.about.certificate in kind] for kind in (new, expiring)))
+            for owner, rows in rows_by_owner.items()
         }
 
     async def _in_our_domains(self, rows: Sequence[SeenCertificate]) -> Sequence[SeenCertificate]:
-        """Return those with a name in a domain of our certificates: the others are not our business."""
-        left, known = tuple({f".{zone_of(name)}" for row in rows for name in row.names}), set[str]()
-        async for one in self.base.state.certificates.each():
-            if left and f".{one.domain}".endswith(left):
-                known.update(zone for zone in left if f".{one.domain}".endswith(zone))
-                left = tuple({*left} - known)
-        return [row for row in rows if any(f".{zone_of(name)}" in known for name in row.names)]
+        """Return the entries that have a name in the domain of a managed certificate."""
+        unmatched_zones = tuple({f".{zone_of(name)}" for row in rows for name in row.names})
+        managed_zones = set[str]()
+        async for certificate in self.base.state.certificates.each():
+            if unmatched_zones and f".{certificate.domain}".endswith(unmatched_zones):
+                managed_zones.update(zone for zone in unmatched_zones if f".{certificate.domain}".endswith(zone))
+                unmatched_zones = tuple({*unmatched_zones} - managed_zones)
+        return [row for row in rows if any(f".{zone_of(name)}" in managed_zones for name in row.names)]
 
-    # --- in storage ----------------------------------------------------------------------------------------------
+    # --- persistence ---------------------------------------------------------------------------------------------
 
     @property
     def _records(self) -> Records[Mapping[str, Sighting]]:
         return self.base.records(
             keys.SIGHTINGS,
             lambda record: msgspec.json.decode(str(record.get("seen", "{}")), type=dict[str, Sighting]),
-            lambda seen: {"seen": msgspec.json.encode(seen).decode()},
+            lambda observations: {"seen": msgspec.json.encode(observations).decode()},
         )
 
     async def lasting(self, saving: Loop) -> None:
-        """Run the loop that saves them regularly, and save them once more if the node stops. Never returns."""
+        """Run the loop that saves the observations, and save once more when the node stops. Never returns."""
         self._due = None  # another leader may have written since
         await saved_at_the_end(self.base.ring, self.save, saving)
 
     async def save(self) -> dict[str, int]:
-        """As the leader, write what has changed, and share what only storage has. Raises as storage does."""
+        """As the leader, write the changed shards, and publish entries that only storage has. Raises storage errors."""
         if self._due is None:
-            stored = {key: one for part in (await self._records.all()).values() for key, one in part.items()}
+            stored = {
+                key: observation for shard in (await self._records.all()).values() for key, observation in shard.items()
+            }
             for key in stored.keys() - self._seen.keys():
                 self._seen.entries.put(key, stored[key])
-            self._due = {_part_of(key) for key, one in self._seen.items() if one != stored.get(key)}
-        due, self._due = self._due, set()
-        parts = {part: dict[str, Sighting]() for part in due}
+            self._due = {_part_of(key) for key, observation in self._seen.items() if observation != stored.get(key)}
+        dirty = self._due
+        self._due = set()
+        shards = {number: dict[str, Sighting]() for number in dirty}
         try:
-            async for key, one in Gently(tuple(self._seen.items()) if due else ()):
-                if (part := _part_of(key)) in parts:
-                    parts[part][key] = one
-            while parts:
-                part, content = next(iter(parts.items()))
-                await self._records.put(content, f"{part:03x}")
-                del parts[part]
+            async for key, observation in Gently(tuple(self._seen.items()) if dirty else ()):
+                number = _part_of(key)
+                if number in shards:
+                    shards[number][key] = observation
+            while shards:
+                number, content = next(iter(shards.items()))
+                await self._records.put(content, f"{number:03x}")
+                del shards[number]
         finally:
-            self._due.update(parts)
+            self._due.update(shards)
         return {"certificates": len(self._seen)}
 
 
@@ -437,4 +491,4 @@ def _names_of(certificate: Certificate) -> AbstractSet[str]:
     return names_at_once(certificate.domain, certificate.san)
 
 
-_ORDER = {verdict: place << 40 for place, verdict in enumerate(Verdict)}
+_ORDER = {verdict: rank << 40 for rank, verdict in enumerate(Verdict)}

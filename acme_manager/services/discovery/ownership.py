@@ -1,4 +1,4 @@
-"""Which discovered names belong to an owner, and who may ignore a discovered certificate."""
+"""Determines which discovered names belong to an owner, and who may ignore a discovered certificate."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class OwnedNames:
 
 def protecting_teams(teams: Mapping[str, Team], owner: str, names: Iterable[str]) -> list[str]:
     """Return the other teams that protect one of these names, unless the owner's team protects that name too."""
-    found = set[str]()
+    other_teams = set[str]()
     for name in names:
         protectors = {team_name for team_name, team in teams.items() if team.has_a_say(name)}
         if owner not in protectors:
-            found |= protectors
-    return sorted(found)
+            other_teams |= protectors
+    return sorted(other_teams)

@@ -1,5 +1,5 @@
 """Preflight checks of a certificate request.
 
-Begin with `Preflight` in `check.py`: its `_looks` lists the checks that wait for others, `check` has the rest. What
-people read as the name of a check is in web/templates/certificate_form.html.
+Start with `PreflightChecker` in `check.py`: `_list_async_checks` lists the checks that wait for I/O, and
+`check_request` runs the rest. The display names of the checks are in web/templates/certificate_form.html.
 """

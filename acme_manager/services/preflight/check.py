@@ -1,6 +1,6 @@
-"""The preflight check of a certificate request: everything that can be known before an order, as one list of findings.
+"""Runs the preflight checks of a certificate request, and returns all problems that are detectable before an order.
 
-Nothing is written and nothing is ordered. The checks run in parallel, and none hides what another has found.
+Nothing is written and nothing is ordered. The checks run in parallel, and no failure hides another check's result.
 """
 
 from __future__ import annotations
@@ -52,17 +52,17 @@ from acme_manager.services.runtime.background_tasks import Figures
 from acme_manager.services.runtime.dependencies import Base
 from acme_manager.util.concurrency import aside, together
 
-_PATIENCE = 20.0  # seconds for one certificate
+_PATIENCE = 20.0  # per certificate
 _LOOKED_AT_ONCE = 4
 
 
 @attrs.define(kw_only=True, eq=False)
 class ChallengesAhead:
-    """Tries in advance what a CA will ask for again: the challenges of certificates that were issued without one.
+    """Checks in advance the challenges of certificates whose last order reused an earlier validation.
 
-    Let's Encrypt accepts an earlier validation of a name for some days. Meanwhile, nobody notices that the credentials
-    of a DNS provider no longer work, and a certificate that lives for six days has little time left once the CA asks
-    again. The leader checks, and logs each problem once.
+    Let's Encrypt reuses a name's validation for some days. Meanwhile, broken DNS provider credentials go unnoticed, and
+    a six-day certificate has little time left once the CA validates again. Runs on the leader, and logs each problem
+    once.
     """
 
     base: Base
@@ -71,56 +71,63 @@ class ChallengesAhead:
     _told: dict[str, str] = attrs.field(factory=dict, init=False)
 
     async def run_once(self) -> Figures:
-        """Check all challenges that their CA did not ask for the last time."""
-        remembering = await self._remembering()
+        """Check the challenges that the CA skipped in each certificate's last order."""
+        reusing_issuers = await self._remembering()
         certificates = self.base.state.certificates
-        found = [one async for one in certificates.each() if one.next_issuer in remembering and self._unasked(one)]
-        wrong = await together(self._look, found, at_once=_LOOKED_AT_ONCE)
-        self._told = {one.id.key: why for one, why in zip(found, wrong, strict=True) if why}
-        return {"checked": len(found), "failing": len(self._told)}
+        candidates = [
+            certificate
+            async for certificate in certificates.each()
+            if certificate.next_issuer in reusing_issuers and self._unasked(certificate)
+        ]
+        errors = await together(self._look, candidates, at_once=_LOOKED_AT_ONCE)
+        self._told = {certificate.id.key: error for certificate, error in zip(candidates, errors, strict=True) if error}
+        return {"checked": len(candidates), "failing": len(self._told)}
 
     async def _remembering(self) -> set[str]:
         """Return the issuers whose CA is known to accept earlier validations for a while."""
-        used = {one.next_issuer async for one in self.base.state.certificates.each()} & set(self.base.issuers.names())
-        found = {name: await self.base.issuers.facts_of(name, _PATIENCE) for name in sorted(used)}
-        return {name for name, facts in found.items() if facts and known_ca(facts.caa_identities).remembers}
+        used = {certificate.next_issuer async for certificate in self.base.state.certificates.each()} & set(
+            self.base.issuers.names()
+        )
+        facts_by_issuer = {name: await self.base.issuers.facts_of(name, _PATIENCE) for name in sorted(used)}
+        return {name for name, facts in facts_by_issuer.items() if facts and known_ca(facts.caa_identities).remembers}
 
     def _unasked(self, certificate: Certificate) -> bool:
         latest = next(iter(self.attempts.of(certificate.id)), {})
-        steps = {one.get("step") for one in latest.get("steps", ())}
+        steps = {step.get("step") for step in latest.get("steps", ())}
         return latest.get("outcome") == ISSUED and Step.VALIDATED in steps and Step.PRESENTED not in steps
 
     async def _look(self, certificate: Certificate) -> str:
-        """Return why the challenge would fail; empty if nothing speaks against it."""
-        key, findings = certificate.id.key, []
+        """Return why the challenge would fail, or "" if no problem was found. Logs a problem that is new."""
+        key = certificate.id.key
+        results = []
         with trio.move_on_after(_PATIENCE):
             try:
                 ordered = replace(certificate, issuer=certificate.next_issuer)
-                findings = await look_at_challenge(ordered, ordered.identifiers, self.base.issuers, self.dns)
+                results = await look_at_challenge(ordered, ordered.identifiers, self.base.issuers, self.dns)
             except AcmeManagerError as error:
                 _log.debug("challenge not checked", key=key, error=str(error))
-        why = "; ".join(one.detail for one in findings if one.ok is False)
-        if why and self._told.get(key) != why:
+        reason = "; ".join(result.detail for result in results if result.ok is False)
+        if reason and self._told.get(key) != reason:
             _log.warning(
                 "the next domain validation of this certificate will fail; the last order only succeeded because the "
                 "CA reused an earlier validation. Fix the cause shown in the reason field before the next renewal",
                 key=key,
-                reason=why,
+                reason=reason,
             )
-        return why
+        return reason
 
 
 _log = structlog.get_logger(__name__)
 
-_MANY_ZONES = 100  # to compare names with in a thread
+_MANY_ZONES = 100  # with more zones, names are compared in a thread
 
 Look = tuple[str, Callable[[], Awaitable[Sequence[Finding]]]]
-"""A check: its name, and the function that makes it."""
+"""A check's name, and the function that runs the check."""
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Preflight:
-    """The preflight check, on any node."""
+    """Checks a certificate request without placing an order. Works on any node."""
 
     base: Base
     dns: DnsSolvers
@@ -130,26 +137,28 @@ class Preflight:
     leads_here: LeadsHere = leads_here
 
     async def check(self, caller: Token, params: CertificateParams) -> list[Finding]:
-        """Return all findings about a request, in a fixed order. Errors become findings, too."""
-        if too_large := complaints("request", check_sizes, params):
+        """Return the results of all checks of a request, in a fixed order. Errors are returned as results too."""
+        too_large = complaints("request", check_sizes, params)
+        if too_large:
             return too_large
         await read_names(params)
-        question, issuer = Question.read(caller, params), AskedIssuer(self.base.issuers, params.issuer)
-        found = await together(partial(_bounded, self.base.ring.name), self._looks(question, issuer))
+        request = Question.read(caller, params)
+        issuer = AskedIssuer(self.base.issuers, params.issuer)
+        results_by_check = await together(partial(_bounded, self.base.ring.name), self._looks(request, issuer))
         await self.base.state.named.prepare(caller.read_access)
-        zones = self._known_zones(question.caller)
+        zones = self._known_zones(request.caller)
         return [
-            *look_at_names(question),
-            *await aside(len(zones) > _MANY_ZONES, look_at_spelling, question, zones),
-            *look_at_fields(question),
-            *look_at_key(question, self.base.context.settings.common, self.revoked),
-            *look_at_allowed(question, self.authorization),
-            *(one for several in found for one in several),
+            *look_at_names(request),
+            *await aside(len(zones) > _MANY_ZONES, look_at_spelling, request, zones),
+            *look_at_fields(request),
+            *look_at_key(request, self.base.context.settings.common, self.revoked),
+            *look_at_allowed(request, self.authorization),
+            *(result for results in results_by_check for result in results),
         ]
 
     def _looks(self, question: Question, issuer: AskedIssuer) -> list[Look]:
-        present = self.base.state.certificates.get(question.wanted.id.key)
-        hidden = present is not None and not question.caller.read_access.covers(present)
+        existing = self.base.state.certificates.get(question.wanted.id.key)
+        hidden = existing is not None and not question.caller.read_access.covers(existing)
         return [
             ("issuer", partial(look_at_issuer, issuer)),
             ("profile", partial(look_at_profile, question, issuer)),
@@ -160,34 +169,37 @@ class Preflight:
             ("name servers", partial(look_at_servers, question, self.dns.lookup)),
             ("dnssec", partial(look_at_dnssec, question, self.dns)),
             ("caa", partial(look_at_caa, question, issuer, self.base.issuers, self.dns)),
-            ("budget", partial(self._look_at_budget, question, None if hidden else present)),
-            ("certificate", partial(self._look_at_certificate, question, present)),
+            ("budget", partial(self._look_at_budget, question, None if hidden else existing)),
+            ("certificate", partial(self._look_at_certificate, question, existing)),
             ("operation", partial(self._look_at_operation, question)),
             ("names", partial(self._look_at_others, question)),
         ]
 
     def _known_zones(self, caller: Token) -> set[str]:
         """Return the domains that a caller has certificates or DNS credentials for."""
-        config, access = self.base.context.settings.config, caller.read_access
-        usable = [one for one in config.dns_credentials.values() if self.dns.allows(one, caller.username)]
-        return {zone for one in usable for zone in one.zones} | {
-            one.domain for one in self.base.state.named.find(access)
-        }
+        config = self.base.context.settings.config
+        access = caller.read_access
+        usable = [
+            credential for credential in config.dns_credentials.values() if self.dns.allows(credential, caller.username)
+        ]
+        credential_zones = {zone for credential in usable for zone in credential.zones}
+        return credential_zones | {certificate.domain for certificate in self.base.state.named.find(access)}
 
     def _is_refused(self, question: Question) -> bool:
-        return any(one.ok is False for one in look_at_allowed(question, self.authorization))
+        return any(result.ok is False for result in look_at_allowed(question, self.authorization))
 
     async def _look_at_challenge(self, question: Question, issuer: AskedIssuer) -> Sequence[Finding]:
-        wanted, names = question.wanted, question.names
-        asks = None if self._is_refused(question) else self.leads_here  # then no server of these names is asked
-        return await look_at_challenge(wanted, names, self.base.issuers, self.dns, issuer, asks)
+        requested = question.wanted
+        names = question.names
+        probe = None if self._is_refused(question) else self.leads_here  # never probe unauthorized names
+        return await look_at_challenge(requested, names, self.base.issuers, self.dns, issuer, probe)
 
     async def _look_at_others(self, question: Question) -> Sequence[Finding]:
-        """Say which names other owners have, but not who: whoever may not request them is told nothing."""
-        found = await shared_names(self.base.state, () if self._is_refused(question) else [question.wanted])
-        if not found:
+        """Report the names that other owners have, but not which owners. An unauthorized caller learns nothing."""
+        shared = await shared_names(self.base.state, () if self._is_refused(question) else [question.wanted])
+        if not shared:
             return []
-        detail = f"another owner has a certificate for {listed(dict.fromkeys(one.name for one in found))}"
+        detail = f"another owner has a certificate for {listed(dict.fromkeys(entry.name for entry in shared))}"
         remedy = (
             "ask an administrator who the other owner is, and coordinate with them first: they are notified when you "
             "submit this request"
@@ -202,9 +214,9 @@ class Preflight:
                     check="budget", ok=None, detail="rate limits were not checked, because the issuer does not exist"
                 )
             ]
-        wanted = self.base.state.order_for(issuer, question.names, present, self.base.clock.now())
+        order = self.base.state.order_for(issuer, question.names, present, self.base.clock.now())
         self.limits.rate_limits.check(question.caller, question.wanted)
-        seconds, limit = self.limits.budgets.wait(issuer, wanted)
+        seconds, limit = self.limits.budgets.wait(issuer, order)
         if not seconds:
             return [Finding(check="budget", ok=True, detail="the request is within the CA's known rate limits")]
         remedy = f"wait until {self.limits.budgets.end_of(seconds)}, or use another issuer"
@@ -229,9 +241,10 @@ class Preflight:
             detail=detail,
             remedy="update the certificate with PUT /api/v1/certificate; POST returns 409",
         )
-        tokens = [one.read_access for _, one in self.base.state.tokens.items() if Scope.READ in one.scope]
-        readers = [one for one in tokens if one.covers(present)]
-        if not (left_out := sum(not one.covers(question.wanted) for one in readers)):
+        read_accesses = [token.read_access for _, token in self.base.state.tokens.items() if Scope.READ in token.scope]
+        readers = [access for access in read_accesses if access.covers(present)]
+        left_out = sum(not access.covers(question.wanted) for access in readers)
+        if not left_out:
             return [update]
         detail = (
             f"{left_out} of the {len(readers)} tokens that can read this certificate are not allowed all of its new "
@@ -264,7 +277,7 @@ class Preflight:
 
 
 async def _bounded(node: str, look: Look) -> Sequence[Finding]:
-    """Return what one check finds, however it ends, within its time limit."""
+    """Run one check within its time limit, and turn a timeout or any error into a result."""
     check, function = look
     try:
         with trio.fail_after(PATIENCE):
@@ -294,21 +307,22 @@ _REMEDY = (
 
 
 async def look_at_servers(question: Question, lookup: Lookup) -> Sequence[Finding]:
-    """Return a finding for each server that says nothing about a name, or about the place of its dns-01 record.
+    """Return a warning for each name server that fails to answer for a name or its dns-01 record.
 
-    The others are enough for a certificate.
+    These are not errors, because the remaining name servers are enough for a certificate.
     """
 
-    async def one(identifier: Identifier) -> list[tuple[str, Finding]]:
-        said: dict[str, None] = {}
-        with suppress(DnsFailed):  # what is wrong with the zone is said elsewhere
+    async def check_servers_of_name(identifier: Identifier) -> list[tuple[str, Finding]]:
+        problems: dict[str, None] = {}
+        with suppress(DnsFailed):  # other checks report problems with the zone
             if lookup.rules(identifier.base).ask_authoritative:
                 for name in (identifier.base, *await lookup.places(record_name(identifier))):
-                    said |= dict.fromkeys(await lookup.unfit_servers(name))
+                    problems |= dict.fromkeys(await lookup.unfit_servers(name))
         return [
-            (identifier.base, Finding(check="name servers", ok=None, detail=f"name server {told}", remedy=_REMEDY))
-            for told in said
+            (identifier.base, Finding(check="name servers", ok=None, detail=f"name server {problem}", remedy=_REMEDY))
+            for problem in problems
         ]
 
-    names = {one.base: one for one in question.names[:_MOST_NAMES] if one.type is IdentifierType.DNS}
-    return merged(finding for found in await together(one, list(names.values()), at_once=_AT_ONCE) for finding in found)
+    names = {name.base: name for name in question.names[:_MOST_NAMES] if name.type is IdentifierType.DNS}
+    results_by_name = await together(check_servers_of_name, list(names.values()), at_once=_AT_ONCE)
+    return merged(result for results in results_by_name for result in results)

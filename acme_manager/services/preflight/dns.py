@@ -1,4 +1,4 @@
-"""The check of DNS before an order: can its challenges succeed, also at its addresses, and may the CA issue?"""
+"""Checks DNS before an order: challenge records, the addresses that the CA connects to, DNSSEC and CAA."""
 
 from __future__ import annotations
 
@@ -30,34 +30,35 @@ from acme_manager.services.issuers.solvers import NO_PROOF
 from acme_manager.services.preflight.request import PATIENCE, AskedIssuer, Question, complaints
 from acme_manager.util.concurrency import together
 
-_PATIENCE = 5.0  # seconds for the CAA records of all names together
+_PATIENCE = 5.0  # for all names together
 _CLIMBS = 32
 
 
 async def judge_caa(
     lookup: Lookup, facts: IssuerFacts, identifiers: Collection[Identifier], method: str
 ) -> dict[Identifier, CaaVerdict]:
-    """Return a verdict for each DNS name; IP addresses have no CAA records (RFC 8738). `method` is a challenge type.
+    """Return a CAA verdict for each DNS name. `method` is a challenge type.
 
-    There is none for a CA that asks for no proof: it does not look into DNS.
+    IP addresses have no CAA records (RFC 8738). The result is empty for a CA that requires no validation, because that
+    CA does not query DNS.
     """
     if method == NO_PROOF:
         return {}
-    asker = Asker(identities=facts.caa_identities, account=facts.account, method=method)
-    names = [one for one in identifiers if one.type is IdentifierType.DNS]
-    found = await find_caa(lookup, {one.base for one in names})
+    requester = Asker(identities=facts.caa_identities, account=facts.account, method=method)
+    names = [identifier for identifier in identifiers if identifier.type is IdentifierType.DNS]
+    caa_sets = await find_caa(lookup, {name.base for name in names})
 
-    def verdict(name: Identifier) -> CaaVerdict:
-        records = found[name.base]
+    def evaluate_name(name: Identifier) -> CaaVerdict:
+        records = caa_sets[name.base]
         if isinstance(records, CaaSet):
-            return evaluate(records, asker, wildcard=name.wildcard)
+            return evaluate(records, requester, wildcard=name.wildcard)
         return CaaVerdict(
             allowed=None,
             why=str(records),
             remedy="fix the CAA lookup at the domain's name servers: a CA does not issue while CAA queries fail",
         )
 
-    return {name: verdict(name) for name in names}
+    return {name: evaluate_name(name) for name in names}
 
 
 async def find_caa(lookup: Lookup, names: Collection[str]) -> Mapping[str, CaaSet | DnsFailed]:
@@ -66,23 +67,23 @@ async def find_caa(lookup: Lookup, names: Collection[str]) -> Mapping[str, CaaSe
     An alias is followed to the records of its target; records above the target do not apply. A CA that can't look up
     the records does not issue either (RFC 8659 section 3 and the Baseline Requirements, 3.2.2.8).
     """
-    late = DnsFailed(f"the name servers did not answer all CAA queries within {_PATIENCE:g} s")
-    found: dict[str, CaaSet | DnsFailed] = dict.fromkeys(names, late)
-    climb = _Climb(lookup)
+    timeout_error = DnsFailed(f"the name servers did not answer all CAA queries within {_PATIENCE:g} s")
+    caa_sets: dict[str, CaaSet | DnsFailed] = dict.fromkeys(names, timeout_error)
+    resolver = _Climb(lookup)
 
-    async def one(name: str) -> None:
+    async def resolve_caa_for_name(name: str) -> None:
         try:
-            found[name] = await climb.nearest(name)
+            caa_sets[name] = await resolver.nearest(name)
         except DnsFailed as error:
-            found[name] = error
+            caa_sets[name] = error
 
     with trio.move_on_after(_PATIENCE):
-        await together(one, list(found), at_once=_CLIMBS)
-    return found
+        await together(resolve_caa_for_name, list(caa_sets), at_once=_CLIMBS)
+    return caa_sets
 
 
 class _Climb:
-    """Climbs up from many names at once. Parents that they have in common are queried only once."""
+    """Searches the DNS tree upwards for the CAA records of many names. Common parents are queried only once."""
 
     def __init__(self, lookup: Lookup) -> None:
         self._lookup = lookup
@@ -90,8 +91,8 @@ class _Climb:
         self._asked: dict[str, trio.Event] = {}
 
     async def nearest(self, name: str) -> CaaSet:
-        for at in enclosing(name):
-            answer = await self._ask(at)
+        for candidate in enclosing(name):
+            answer = await self._ask(candidate)
             if isinstance(answer, DnsFailed):
                 raise DnsFailed(str(answer), server=answer.server)
             if answer.data:
@@ -128,8 +129,8 @@ _REMEDIES = {
     ),
 }
 _PRIVATE = tuple(
-    ip_network(one)
-    for one in (
+    ip_network(network)
+    for network in (
         "10.0.0.0/8",
         "100.64.0.0/10",
         "127.0.0.0/8",
@@ -150,51 +151,55 @@ async def look_at_addresses(
     issuer: AskedIssuer | None,
     leads_here: LeadsHere | None = None,
 ) -> list[Finding]:
-    """Find the addresses that the CA will connect to for each name, and whether it can.
+    """Resolve the addresses that the CA will connect to for each name, and check that the CA can reach them.
 
-    With `leads_here`, this server has to answer there.
+    With `probe_http01`, also check that this server answers at these addresses.
     """
     port = 443 if method == "tls-alpn-01" else 80
 
-    async def one(identifier: Identifier) -> tuple[str, Finding]:
+    async def check_addresses_of_name(identifier: Identifier) -> tuple[str, Finding]:
         name = identifier.value
         if identifier.type is IdentifierType.IP:
             if _is_private(name) and await _is_public(issuer):
-                told = "public CAs do not issue certificates for private IP addresses"
+                detail = "public CAs do not issue certificates for private IP addresses"
                 return name, Finding(
-                    check=method, ok=False, detail=told, remedy="choose an issuer that is a private CA"
+                    check=method, ok=False, detail=detail, remedy="choose an issuer that is a private CA"
                 )
-            return name, await seen(name, [name], f"the CA connects to this address on port {port}")
+            return name, await probe_addresses(name, [name], f"the CA connects to this address on port {port}")
         try:
-            found = [list(map(str, (end := await lookup.records(name, kind)).data)) for kind in (AAAA, A)]
+            ipv6_records = await lookup.records(name, AAAA)
+            ipv4_records = await lookup.records(name, A)
         except DnsFailed as error:
             return name, Finding(check=method, ok=None, detail=str(error))
-        if not any(found):
-            told = "the name has neither an A nor an AAAA record, so the CA can't connect to it"
-            remedy = f"add an A or AAAA record for {end.name} with the address of the server that answers the challenge"
-            return name, Finding(check=method, ok=False, detail=told, remedy=remedy)
-        addresses = list(chain(*found))
+        addresses = [str(address) for address in chain(ipv6_records.data, ipv4_records.data)]
+        if not addresses:
+            detail = "the name has neither an A nor an AAAA record, so the CA can't connect to it"
+            target = ipv4_records.name  # the end of any CNAME chain
+            remedy = f"add an A or AAAA record for {target} with the address of the server that answers the challenge"
+            return name, Finding(check=method, ok=False, detail=detail, remedy=remedy)
         if all(map(_is_private, addresses)) and await _is_public(issuer):
-            told = (
+            detail = (
                 f"the name resolves only to private addresses ({', '.join(addresses)}), which a public CA can't reach"
             )
             remedy = "use a DNS-01 challenge (dns_challenge), unless the name has a public address in public DNS"
-            return name, Finding(check=method, ok=None, detail=told, remedy=remedy)
-        first = " (the CA prefers IPv6, so the IPv6 address must reach the same server)" if all(found) else ""
-        told = f"the CA connects to {', '.join(addresses)} on port {port}{first}"
-        return name, await seen(name, addresses, told)
+            return name, Finding(check=method, ok=None, detail=detail, remedy=remedy)
+        ipv6_hint = ""
+        if ipv6_records.data and ipv4_records.data:
+            ipv6_hint = " (the CA prefers IPv6, so the IPv6 address must reach the same server)"
+        detail = f"the CA connects to {', '.join(addresses)} on port {port}{ipv6_hint}"
+        return name, await probe_addresses(name, addresses, detail)
 
-    async def seen(name: str, addresses: Sequence[str], told: str) -> Finding:
+    async def probe_addresses(name: str, addresses: Sequence[str], detail: str) -> Finding:
         if leads_here is None:
-            return Finding(check=method, ok=True, detail=told)
-        ok, answer = await leads_here(name, addresses)
-        return Finding(check=method, ok=ok, detail=f"{told}; {answer}", remedy=_REMEDIES[ok])
+            return Finding(check=method, ok=True, detail=detail)
+        ok, outcome = await leads_here(name, addresses)
+        return Finding(check=method, ok=ok, detail=f"{detail}; {outcome}", remedy=_REMEDIES[ok])
 
-    return merged(await together(one, list(identifiers), at_once=_AT_ONCE))
+    return merged(await together(check_addresses_of_name, list(identifiers), at_once=_AT_ONCE))
 
 
 async def _is_public(issuer: AskedIssuer | None) -> bool:
-    """Return whether a CA is known to be a public one: only these have names in CAA records."""
+    """Return True if a CA is known to be public: only public CAs have CAA identities."""
     with trio.move_on_after(PATIENCE / 2):
         facts = None if issuer is None else await issuer.ask()
         return isinstance(facts, IssuerFacts) and bool(facts.caa_identities)
@@ -206,12 +211,13 @@ def _is_private(address: str) -> bool:
 
 
 _AT_ONCE = 16
-_MOST_NAMES = 100  # looked up in DNS; no public CA accepts more
+_MOST_NAMES = 100  # no public CA accepts more
 _SIGN = (
     "re-sign the zone, or correct the DS record in the parent zone: CAs do not issue for names that fail DNSSEC "
     "validation"
 )
-_HTTP01, _TLS_ALPN = "http-01", "tls-alpn-01"
+_HTTP01 = "http-01"
+_TLS_ALPN = "tls-alpn-01"
 
 
 async def look_at_challenge(
@@ -222,38 +228,38 @@ async def look_at_challenge(
     issuer: AskedIssuer | None = None,
     leads_here: LeadsHere | None = None,
 ) -> list[Finding]:
-    """Check that a certificate's challenge and its provider exist, and what DNS says about each name.
+    """Check that a certificate's challenge and its provider exist, and check the DNS records of each name.
 
-    With the `issuer`, also whether it can reach the addresses; with `leads_here`, whether this server answers there.
+    With `issuer`, also check that the CA can reach the addresses; with `probe_http01`, that this server answers there.
     """
     if not identifiers:
-        return []  # what is wrong with the names is said elsewhere
-    chosen, responder = issuers.choice(wanted)
-    method = _method(chosen, responder)
+        return []  # another check reports invalid names
+    dns_challenge, responder = issuers.choice(wanted)
+    method = _method(dns_challenge, responder)
     if method == NO_PROOF:
         return [Finding(check="challenge", ok=True, detail="this CA requires no domain validation")]
-    found = complaints("challenge", issuers.solver_for, wanted)
-    if not found:
-        detail = f"{method} with '{split_method(chosen)[1] or display_name(responder) or chosen}'"
-        found = [Finding(check="challenge", ok=True, detail=detail)]
+    results = complaints("challenge", issuers.solver_for, wanted)
+    if not results:
+        detail = f"{method} with '{split_method(dns_challenge)[1] or display_name(responder) or dns_challenge}'"
+        results = [Finding(check="challenge", ok=True, detail=detail)]
     if len(identifiers) > _MOST_NAMES:
-        found.append(Finding(check="challenge", ok=None, detail=f"only the first {_MOST_NAMES} names are checked"))
+        results.append(Finding(check="challenge", ok=None, detail=f"only the first {_MOST_NAMES} names are checked"))
     names = identifiers[:_MOST_NAMES]
-    if not chosen:
+    if not dns_challenge:
         # Other web servers only answer for a real token.
-        ours = leads_here if method == _HTTP01 and responder in OWN else None
+        probe = leads_here if method == _HTTP01 and responder in OWN else None
         # A wildcard requires dns-01, which is already reported. No address record can change that.
         hosts = [name for name in names if not name.wildcard]
-        return [*found, *await look_at_addresses(dns.lookup, hosts, method, issuer, ours)]
+        return [*results, *await look_at_addresses(dns.lookup, hosts, method, issuer, probe)]
     if method == PERSIST_TYPE:
-        return found  # look_at_persist checks the rest
-    named = [one for one in names if one.type is IdentifierType.DNS]
+        return results  # check_dns_persist_records checks the rest
+    dns_names = [name for name in names if name.type is IdentifierType.DNS]
     try:
-        solver = dns.solver(split_method(chosen)[1], wanted.owner)
+        solver = dns.solver(split_method(dns_challenge)[1], wanted.owner)
     except Rejected:  # no such provider, or it can't be set up: already reported
-        return found
+        return results
     account = (await issuers.get(wanted.issuer).facts()).account if method == ACCOUNT_TYPE else ""
-    return [*found, *await look_at_records(dns, solver, named, account)]
+    return [*results, *await look_at_records(dns, solver, dns_names, account)]
 
 
 def _method(dns_challenge: str, http_challenge: str) -> str:
@@ -264,9 +270,12 @@ def _method(dns_challenge: str, http_challenge: str) -> str:
 
 
 async def look_at_dnssec(question: Question, dns: DnsSolvers) -> list[Finding]:
-    """Return a finding for names whose signatures our resolvers reject. Silence proves nothing: few of them look."""
+    """Return a result for each name whose DNSSEC signatures our resolvers reject.
 
-    async def one(name: str) -> tuple[str, Finding] | None:
+    An empty result proves nothing, because few resolvers validate signatures.
+    """
+
+    async def check_dnssec_of_name(name: str) -> tuple[str, Finding] | None:
         try:
             await dns.lookup.check_signatures(name)
         except DnsFailed as error:
@@ -274,30 +283,36 @@ async def look_at_dnssec(question: Question, dns: DnsSolvers) -> list[Finding]:
                 return name, Finding(check="dnssec", ok=False, detail=str(error), remedy=_SIGN)
         return None
 
-    bases = {one.base for one in question.names[:_MOST_NAMES] if one.type is IdentifierType.DNS}
-    return merged(filter(None, await together(one, sorted(bases), at_once=_AT_ONCE)))
+    bases = {name.base for name in question.names[:_MOST_NAMES] if name.type is IdentifierType.DNS}
+    return merged(filter(None, await together(check_dnssec_of_name, sorted(bases), at_once=_AT_ONCE)))
 
 
 async def look_at_caa(question: Question, issuer: AskedIssuer, issuers: Issuers, dns: DnsSolvers) -> list[Finding]:
     """Check that CAA records let the CA issue for each name, to our account and with the method that will be used."""
     method = ""
-    with suppress(InvalidRequest):  # reported by look_at_challenge
+    with suppress(InvalidRequest):  # reported by check_challenge_setup
         method = _method(*issuers.choice(question.wanted))
     verdicts = await judge_caa(dns.lookup, await issuer.facts(), question.names[:_MOST_NAMES], method)
     return merged(
-        (str(name), Finding(check="caa", ok=one.allowed, detail=one.why, remedy=one.remedy, record=one.record))
-        for name, one in verdicts.items()
+        (
+            str(name),
+            Finding(check="caa", ok=verdict.allowed, detail=verdict.why, remedy=verdict.remedy, record=verdict.record),
+        )
+        for name, verdict in verdicts.items()
     )
 
 
 async def look_at_persist(
     question: Question, issuer: AskedIssuer, issuers: Issuers, dns: DnsSolvers, clock: Clock
 ) -> list[Finding]:
-    """Return findings for the names, with the record to create where it is missing; nothing for other challenges."""
-    chosen = ""
-    with suppress(InvalidRequest):  # reported by look_at_challenge
-        chosen, _ = issuers.choice(question.wanted)
-    if chosen != PERSIST_TYPE:
+    """Check each name's persistent validation record, and return the record to create where it is missing.
+
+    Returns nothing for other challenge types.
+    """
+    dns_challenge = ""
+    with suppress(InvalidRequest):  # reported by check_challenge_setup
+        dns_challenge, _ = issuers.choice(question.wanted)
+    if dns_challenge != PERSIST_TYPE:
         return []
     facts = await issuer.facts()
     if not facts.caa_identities:
@@ -308,5 +323,5 @@ async def look_at_persist(
                 detail="the required TXT record is not known yet: this CA specifies it only after an order is placed",
             )
         ]
-    names = [one for one in question.names[:_MOST_NAMES] if one.type is IdentifierType.DNS]
+    names = [name for name in question.names[:_MOST_NAMES] if name.type is IdentifierType.DNS]
     return await look_at_grants(dns.lookup, names, facts, clock.now())

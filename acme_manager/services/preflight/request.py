@@ -1,4 +1,4 @@
-"""Checks on a certificate request itself, and of what its CA says and is known for: its profiles and its limits."""
+"""Checks a certificate request's own fields, and checks the request against its CA's profiles and known limits."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ from acme_manager.services.issuers.issuers import Issuers
 from acme_manager.services.preflight.validation import check_days, check_key, check_name
 from acme_manager.services.settings import Settings
 
-_MOST_NEW = 5  # domains to look for similar ones to
+_MOST_NEW = 5
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """A request, as far as it can be parsed.
+    """A certificate request, parsed as far as possible.
 
-    `names` are the valid ones, the main one first; `wrong` says what is wrong with the others; `wanted` is the
-    certificate for the valid ones.
+    `names` are the valid names, the main name first. `name_errors` has a message for each invalid name. `certificate`
+    is the requested certificate with the valid names.
     """
 
     caller: Token
@@ -58,17 +58,17 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def read(cls, caller: Token, params: CertificateParams) -> Question:
-        """Parse what can be parsed. Raises nothing."""
+        """Parse a request, and collect the errors of invalid names instead of raising them."""
         texts = [("domain", params.domain), *(("san", part.strip()) for part in params.san.split(",") if part.strip())]
         names: dict[Identifier, None] = {}
-        wrong = []
-        for where, text in texts:
+        errors = []
+        for field, text in texts:
             try:
-                names[parse_identifier(text, where)] = None
+                names[parse_identifier(text, field)] = None
             except InvalidRequest as error:
-                wrong.append(str(error))
-        values = [one.value for one in names]
-        wanted = Certificate(
+                errors.append(str(error))
+        values = [name.value for name in names]
+        certificate = Certificate(
             owner=caller.username,
             issuer=params.issuer,
             domain="".join(values[:1]),
@@ -77,35 +77,36 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
             dns_challenge=params.dns_challenge,
             http_challenge=params.http_challenge,
         )
-        return cls(caller=caller, params=params, names=tuple(names), wrong=tuple(wrong), wanted=wanted)
+        return cls(caller=caller, params=params, names=tuple(names), wrong=tuple(errors), wanted=certificate)
 
 
 def look_at_names(question: Question) -> list[Finding]:
     """Check that the names are valid."""
-    wrong = [Finding(check="names", ok=False, detail=one) for one in question.wrong]
-    return wrong or [Finding(check="names", ok=True, detail=listed(question.names))]
+    errors = [Finding(check="names", ok=False, detail=message) for message in question.wrong]
+    return errors or [Finding(check="names", ok=True, detail=listed(question.names))]
 
 
 def look_at_spelling(question: Question, known: Collection[str]) -> list[Finding]:
-    """Suggest another name for each that is outside of all known domains, but nearly in one."""
-    zones = {registered_domain(Identifier(IdentifierType.DNS, one)) for one in known}
-    new = {registered_domain(name): name.value for name in question.names if name.type is IdentifierType.DNS}
-    found = []
-    for zone in [one for one in new if one not in zones][:_MOST_NEW]:
-        if near := mistyped(zone, zones):
+    """Suggest a correction for each name whose domain is not known, but resembles a known domain."""
+    zones = {registered_domain(Identifier(IdentifierType.DNS, domain)) for domain in known}
+    names_by_zone = {registered_domain(name): name.value for name in question.names if name.type is IdentifierType.DNS}
+    results = []
+    for zone in [candidate for candidate in names_by_zone if candidate not in zones][:_MOST_NEW]:
+        similar = mistyped(zone, zones)
+        if similar:
             detail = (
-                f"you have no certificates in the domain of {new[zone]} yet: did you mean "
-                f"{new[zone].removesuffix(zone)}{near}?"
+                f"you have no certificates in the domain of {names_by_zone[zone]} yet: did you mean "
+                f"{names_by_zone[zone].removesuffix(zone)}{similar}?"
             )
-            found.append(Finding(check="names", ok=None, detail=detail))
-    return found
+            results.append(Finding(check="names", ok=None, detail=detail))
+    return results
 
 
 def look_at_fields(question: Question) -> list[Finding]:
     """Check the fields that no other check covers."""
-    found = complaints("request", check_name, question.params.name)
-    found += complaints("request", check_labels, question.params.labels)
-    return found or [Finding(check="request", ok=True, detail="the certificate's name and labels are valid")]
+    errors = complaints("request", check_name, question.params.name)
+    errors += complaints("request", check_labels, question.params.labels)
+    return errors or [Finding(check="request", ok=True, detail="the certificate's name and labels are valid")]
 
 
 def look_at_key(question: Question, common: Common, revoked: RevokedSerials) -> list[Finding]:
@@ -113,33 +114,32 @@ def look_at_key(question: Question, common: Common, revoked: RevokedSerials) -> 
     params = question.params
     if params.csr and (question.wrong or not question.names):
         return [Finding(check="key", ok=None, detail="the CSR can't be checked until all names are valid")]
-    csr = "the CSR's key is strong enough, and the CSR is for exactly these names"
-    usable = Finding(check="key", ok=True, detail=csr if params.csr else "the server generates the private key")
-    found = complaints("key", check_key, params, question.names, common)
-    return found or complaints("key", revoked.check_key, params.csr) or [usable]
+    csr_detail = "the CSR's key is strong enough, and the CSR is for exactly these names"
+    usable = Finding(check="key", ok=True, detail=csr_detail if params.csr else "the server generates the private key")
+    errors = complaints("key", check_key, params, question.names, common)
+    return errors or complaints("key", revoked.check_key, params.csr) or [usable]
 
 
 def look_at_allowed(question: Question, authorization: Authorization) -> list[Finding]:
     """Check that the caller may have these names from this issuer. Sends no approval request."""
-    caller, issuer = question.caller, question.params.issuer
+    caller = question.caller
+    issuer = question.params.issuer
     # The token's issuers and names are checked apart first, so that both mistakes are reported at once.
-    found = complaints("allowed", check_token_restrictions, caller, issuer, ())
-    found += complaints("allowed", check_token_restrictions, attrs.evolve(caller, issuers=()), issuer, question.names)
-    if found:
-        return [
-            replace(finding, remedy="ask an administrator for a token that allows this request") for finding in found
-        ]
+    errors = complaints("allowed", check_token_restrictions, caller, issuer, ())
+    errors += complaints("allowed", check_token_restrictions, attrs.evolve(caller, issuers=()), issuer, question.names)
+    if errors:
+        return [replace(error, remedy="ask an administrator for a token that allows this request") for error in errors]
     if question.names:
-        found = complaints("allowed", authorization.check, caller, question.wanted)
-    return found or [Finding(check="allowed", ok=True, detail="you may request these names from this issuer")]
+        errors = complaints("allowed", authorization.check, caller, question.wanted)
+    return errors or [Finding(check="allowed", ok=True, detail="you may request these names from this issuer")]
 
 
 def complaints(check: str, function: Callable[..., object], *args: object) -> list[Finding]:
-    """Run a check that actual requests must pass, and return what it finds wrong."""
+    """Run a validator that real requests must pass, and return its errors as check results."""
     try:
         function(*args)
     except InvalidRequest as error:
-        return [Finding(check=check, ok=False, detail=one.message) for one in error.complaints]
+        return [Finding(check=check, ok=False, detail=field_error.message) for field_error in error.complaints]
     except ApprovalRequired as error:
         remedy = "submit the request to ask for approval, unless the Approvals page already lists it"
         return [Finding(check="approval", ok=False, detail=str(error), remedy=remedy)]
@@ -148,19 +148,20 @@ def complaints(check: str, function: Callable[..., object], *args: object) -> li
     return []
 
 
-PATIENCE = 8.0  # seconds for each check
+PATIENCE = 8.0
 
 
 class AskedIssuer:
-    """The CA of one request. It is asked once, and all checks share the result."""
+    """Queries the CA of one request once, and shares the result among all checks."""
 
     def __init__(self, issuers: Issuers, name: str) -> None:
-        self._issuers, self._name = issuers, name
+        self._issuers = issuers
+        self._name = name
         self._outcome: IssuerFacts | AcmeManagerError | None = None
         self._asking = trio.Lock()
 
     async def ask(self) -> IssuerFacts | AcmeManagerError:
-        """Return what the CA says about itself, or the error if it doesn't answer."""
+        """Return the CA's metadata, or the error if the CA does not respond."""
         async with self._asking:
             if self._outcome is None:
                 try:
@@ -170,14 +171,15 @@ class AskedIssuer:
         return self._outcome
 
     async def _ask_issuer(self) -> IssuerFacts:
-        issuer, until = self._issuers.get(self._name), trio.current_time() + PATIENCE
-        facts = await issuer.facts(until)
+        issuer = self._issuers.get(self._name)
+        deadline = trio.current_time() + PATIENCE
+        facts = await issuer.facts(deadline)
         if facts.private_ca:  # its facts come from the configuration, and don't show whether it can sign
-            await issuer.check(until)
+            await issuer.check(deadline)
         return facts
 
     async def facts(self) -> IssuerFacts:
-        """Return what the CA says about itself, for checks that need it. Raises Unavailable."""
+        """Return the CA's metadata, for checks that need it. Raises Unavailable."""
         outcome = await self.ask()
         if isinstance(outcome, AcmeManagerError):
             raise Unavailable("not checked, because the issuer is unavailable")
@@ -198,7 +200,8 @@ async def look_at_issuer(issuer: AskedIssuer) -> list[Finding]:
 
 async def look_at_profile(question: Question, issuer: AskedIssuer) -> list[Finding]:
     """Check that the CA offers the profile, and that the profile allows these names and this many of them."""
-    facts, profile = await issuer.facts(), question.params.profile
+    facts = await issuer.facts()
+    profile = question.params.profile
     if profile and profile not in facts.profiles:
         remedy = (
             f"choose one of: {', '.join(facts.profiles)}"
@@ -212,38 +215,40 @@ async def look_at_profile(question: Question, issuer: AskedIssuer) -> list[Findi
     if limits is None:
         offered = f"the CA offers the profile '{profile}'" if profile else "the CA's default profile is used"
         return [Finding(check="profile", ok=True, detail=f"{offered}; the profile's limits are not known")]
-    found = []
+    errors = []
     if len(question.names) > limits.names:
         detail = f"the request has {len(question.names)} names, but the profile allows only {limits.names}"
-        found.append(
+        errors.append(
             Finding(check="profile", ok=False, detail=detail, remedy="split the names across several certificates")
         )
-    addresses = [one for one in question.names if one.type is IdentifierType.IP]
+    addresses = [name for name in question.names if name.type is IdentifierType.IP]
     if addresses and not limits.addresses:
         detail = f"the profile does not allow IP addresses: {listed(addresses)}"
-        found.append(Finding(check="profile", ok=False, detail=detail, remedy="use the profile 'shortlived'"))
+        errors.append(Finding(check="profile", ok=False, detail=detail, remedy="use the profile 'shortlived'"))
     subject = "a" if limits.common_name else "no"
     detail = f"the profile allows up to {limits.names} names; the certificate will have {subject} common name"
-    return found or [Finding(check="profile", ok=True, detail=detail)]
+    return errors or [Finding(check="profile", ok=True, detail=detail)]
 
 
 async def look_at_csr(question: Question, issuer: AskedIssuer) -> list[Finding]:
-    """Find a key, a common name or a usage that the CA is known to refuse: it would only do so after all challenges."""
+    """Report a key, common name or usage that the CA is known to reject, which it does only after all challenges."""
     if not question.params.csr or complaints("key", parse_csr, question.params.csr):
-        return []  # the server creates only keys that every CA accepts; what is wrong with a CSR is already reported
-    facts, csr = await issuer.facts(), parse_csr(question.params.csr)
+        return []  # server-generated keys suit every CA; an invalid CSR is already reported
+    facts = await issuer.facts()
+    csr = parse_csr(question.params.csr)
     if facts.private_ca:
         if complaints("key", check_no_hidden_names, csr.der, question.names):
-            return []  # look_at_key reports that
+            return []  # check_request_key reports that
         return complaints("key", check_csr_for_private_ca, csr.der, question.names)
-    known, found = known_ca(facts.caa_identities), []
-    if known.keys and csr.key not in known.keys:
-        remedy = f"create a key of one of these types: {', '.join(sorted(known.keys))}"
+    ca_rules = known_ca(facts.caa_identities)
+    results = []
+    if ca_rules.keys and csr.key not in ca_rules.keys:
+        remedy = f"create a key of one of these types: {', '.join(sorted(ca_rules.keys))}"
         detail = f"the CA does not accept keys of type {csr.key}"
-        found.append(Finding(check="key", ok=False, detail=detail, remedy=remedy))
-    if csr.has_address_as_common_name and not known.address_as_common_name:
+        results.append(Finding(check="key", ok=False, detail=detail, remedy=remedy))
+    if csr.has_address_as_common_name and not ca_rules.address_as_common_name:
         detail = "the CA accepts no IP address as the common name of a CSR"
-        found.append(
+        results.append(
             Finding(
                 check="key",
                 ok=False,
@@ -251,11 +256,11 @@ async def look_at_csr(question: Question, issuer: AskedIssuer) -> list[Finding]:
                 remedy="create a new CSR that has the IP address only in subjectAltName (IP:…)",
             )
         )
-    if known.client_auth is not ClientAuth.UNKNOWN and asks_for_client_auth(csr.der):
-        refused = known.client_auth is ClientAuth.REFUSED
+    if ca_rules.client_auth is not ClientAuth.UNKNOWN and asks_for_client_auth(csr.der):
+        refused = ca_rules.client_auth is ClientAuth.REFUSED
         detail = "rejects CSRs that request" if refused else "ignores the CSR's request for"
         remedy = "create the CSR without clientAuth, or request client certificates from a private CA"
-        found.append(
+        results.append(
             Finding(
                 check="key",
                 ok=False if refused else None,
@@ -263,16 +268,17 @@ async def look_at_csr(question: Question, issuer: AskedIssuer) -> list[Finding]:
                 remedy=remedy,
             )
         )
-    return found
+    return results
 
 
 async def look_at_lifetime(question: Question, issuer: AskedIssuer, settings: Settings) -> list[Finding]:
     """Check that the number of days is valid, and whether the CA lets clients choose the lifetime."""
-    found = complaints("lifetime", check_days, question.params, settings.common)
-    requested, config = question.params.days, settings.issuers.get(question.params.issuer)
+    errors = complaints("lifetime", check_days, question.params, settings.common)
+    requested = question.params.days
+    config = settings.issuers.get(question.params.issuer)
     days = days_to_request(requested, config.default_days, config.max_days) if config else requested
-    if found or not days:
-        return found or [Finding(check="lifetime", ok=True, detail="the CA chooses the lifetime")]
+    if errors or not days:
+        return errors or [Finding(check="lifetime", ok=True, detail="the CA chooses the lifetime")]
     if known_ca((await issuer.facts()).caa_identities).takes_lifetime is False:
         remedy = (
             "remove 'days' from the request ('cert_days' in the agent's configuration): at this CA, the profile "

@@ -1,6 +1,6 @@
-"""Checks of a certificate request, before a CA is asked. They report every complaint at once.
+"""Validates a certificate request before a CA is contacted, and reports all validation errors at once.
 
-The first complaint is worded as in the Go program, because scripts search for its texts.
+The first error is worded as in the Go program, because scripts search for its texts.
 """
 
 from __future__ import annotations
@@ -27,14 +27,13 @@ from acme_manager.domain.validation_errors import Complaints
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import Issuers
 
-_MUCH, _MUCH_OF_A_CSR = 1000, 8 * KIB  # characters to parse in a thread
+# Longer texts are parsed in a thread.
+_MUCH = 1000
+_MUCH_OF_A_CSR = 8 * KIB
 
 
 async def read_names(params: CertificateParams) -> None:
-    """Parse many names in a thread. They are remembered, so that the checks, which don't wait, are quick.
-
-    The same goes for those in a CSR.
-    """
+    """Parse a long name list or CSR in a thread, so that the synchronous checks find the result cached."""
     if _MUCH_OF_A_CSR < len(params.csr) <= CSR:
         with suppress(InvalidRequest):
             await trio.to_thread.run_sync(parse_csr, params.csr)
@@ -46,45 +45,45 @@ async def read_names(params: CertificateParams) -> None:
 def check_certificate_params(
     caller: Token, params: CertificateParams, common: Common, issuers: Issuers, stored: Certificate | None = None
 ) -> Certificate:
-    """Return the requested certificate in the spelling that is stored. Raises InvalidRequest, NameNotAllowed.
+    """Validate a request, and return the certificate in normalized form. Raises InvalidRequest, NameNotAllowed.
 
-    `stored` is the certificate to update: what earlier versions accepted may stay as it is.
+    `stored` is the certificate to update: values that earlier releases accepted may stay unchanged.
     """
     check_sizes(params, stored)
     if not params.issuer or not params.domain:
         raise InvalidRequest("missing 'issuer' and/or 'domain' parameter", "issuer" if not params.issuer else "domain")
-    complaints = Complaints()
-    orders_at = stored.next_issuer if stored and stored.issuer == params.issuer else params.issuer
-    complaints.collect(issuers.get, orders_at)
-    complaints.collect(check_name, params.name)
-    domain = complaints.collect(parse_identifier, params.domain)
-    san = complaints.collect(parse_san, params.san) or ()
-    complaints.collect(check_days, params, common)
+    errors = Complaints()
+    ordering_issuer = stored.next_issuer if stored and stored.issuer == params.issuer else params.issuer
+    errors.collect(issuers.get, ordering_issuer)
+    errors.collect(check_name, params.name)
+    domain = errors.collect(parse_identifier, params.domain)
+    san = errors.collect(parse_san, params.san) or ()
+    errors.collect(check_days, params, common)
     if params.dns_challenge and params.http_challenge:
-        complaints.collect(check_one_challenge, filter(None, (domain, *san)))
-        complaints.add("dns_challenge", "'dns_challenge' and 'http_challenge' are mutually exclusive")
-    kept = stored is not None and stored.labels == params.labels
-    complaints.collect(parse_labels if kept else check_labels, params.labels)
-    if domain is not None and not complaints.about("san"):
-        complaints.collect(check_key, params, (domain, *san), common)
-        complaints.collect(check_spiffe_ids, (domain, *san), stored)
-        if params.csr and not complaints.about("csr") and issuers.is_private_ca(orders_at):
-            complaints.collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
-    complaints.raise_if_any()
+        errors.collect(check_one_challenge, filter(None, (domain, *san)))
+        errors.add("dns_challenge", "'dns_challenge' and 'http_challenge' are mutually exclusive")
+    labels_unchanged = stored is not None and stored.labels == params.labels
+    errors.collect(parse_labels if labels_unchanged else check_labels, params.labels)
+    if domain is not None and not errors.about("san"):
+        errors.collect(check_key, params, (domain, *san), common)
+        errors.collect(check_spiffe_ids, (domain, *san), stored)
+        if params.csr and not errors.about("csr") and issuers.is_private_ca(ordering_issuer):
+            errors.collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
+    errors.raise_if_any()
     assert domain is not None
-    asked = {name: getattr(params, name) for name in ASKED_FOR} | {"domain": domain.value}
-    asked["reuse_key"] = _reuse_key(params, stored)
-    wanted = Certificate(owner=caller.username, quoted_csr=quoted(params.csr), **asked)
-    if stored is None and size_of(wanted.id.key) > CERTIFICATE_KEY:
-        where = "name" if params.name else "domain"
+    fields = {name: getattr(params, name) for name in ASKED_FOR} | {"domain": domain.value}
+    fields["reuse_key"] = _reuse_key(params, stored)
+    requested = Certificate(owner=caller.username, quoted_csr=quoted(params.csr), **fields)
+    if stored is None and size_of(requested.id.key) > CERTIFICATE_KEY:
+        field = "name" if params.name else "domain"
         raise InvalidRequest(
-            f"'{where}' is too long: the certificate's ID (owner/name, or owner/issuer/domain if it has no name) "
+            f"'{field}' is too long: the certificate's ID (owner/name, or owner/issuer/domain if it has no name) "
             f"is limited to {CERTIFICATE_KEY} bytes. Give the certificate a short 'name'",
-            where,
+            field,
         )
-    issuers.solver_for(replace(wanted, issuer=orders_at))
-    check_token_restrictions(caller, params.issuer, wanted.identifiers)
-    return wanted
+    issuers.solver_for(replace(requested, issuer=ordering_issuer))
+    check_token_restrictions(caller, params.issuer, requested.identifiers)
+    return requested
 
 
 def check_reach(caller: Token, present: Certificate) -> None:
@@ -106,16 +105,16 @@ def _reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:
 def check_name(name: str) -> None:
     """Check that the name can be part of paths and URLs. Raises InvalidRequest."""
     if "/" in name or "\\" in name:
-        what = "must not contain a path separator"
+        problem = "must not contain a path separator"
     elif name == "." or ".." in name:
-        what = "must not contain a parent directory reference"
+        problem = "must not contain a parent directory reference"
     elif not name.isprintable():
-        what = "must not contain control characters"
+        problem = "must not contain control characters"
     elif name in {"metadata", "attempts", "reports"}:
-        what = "is reserved for an API route: choose a different name"
+        problem = "is reserved for an API route: choose a different name"
     else:
         return
-    raise InvalidRequest(f"invalid 'name' parameter: name \"{name}\" {what}", "name")
+    raise InvalidRequest(f"invalid 'name' parameter: name \"{name}\" {problem}", "name")
 
 
 def check_days(params: CertificateParams, common: Common) -> None:
@@ -155,7 +154,7 @@ def check_key(params: CertificateParams, identifiers: tuple[Identifier, ...], co
 
 
 def check_new_key(demands: Demands, wanted: Certificate, present: Certificate, reason: Reason | None = None) -> None:
-    """Raise InvalidRequest for a CSR with the present key if that must be replaced."""
+    """Raise InvalidRequest for a CSR with the existing key, if that key must be replaced."""
     if wanted.csr and present.csr and same_key(wanted.csr, present.csr):
         if demands.new_key:
             raise InvalidRequest(

@@ -9,12 +9,13 @@ from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.preflight.check import ChallengesAhead, Preflight
 from acme_manager.services.runtime.dependencies import Base
 
-_AHEAD_INTERVAL = 6 * 3600.0  # seconds; a run looks up the names of some certificates in DNS
+_AHEAD_INTERVAL = 6 * 3600.0  # a run looks up the names of some certificates in DNS
 
 
 def make_preflight(base: Base, attempts: Attempts, limits: LimitServices, authorization: Authorization) -> Preflight:
-    """Make the preflight checks of requests, and those of challenges that a CA will ask for again."""
-    dns, revoked = base.solvers, RevokedSerials(base.ring, base.clock)
-    ahead = ChallengesAhead(base=base, attempts=attempts, dns=dns)
-    base.duties.leading.every(_AHEAD_INTERVAL, "challenges ahead", ahead.run_once)
+    """Build the preflight checker, and register the periodic check of challenges that CAs have skipped."""
+    dns = base.solvers
+    revoked = RevokedSerials(base.ring, base.clock)
+    monitor = ChallengesAhead(base=base, attempts=attempts, dns=dns)
+    base.duties.leading.every(_AHEAD_INTERVAL, "challenges ahead", monitor.run_once)
     return Preflight(base=base, dns=dns, limits=limits, revoked=revoked, authorization=authorization)
