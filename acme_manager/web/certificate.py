@@ -71,7 +71,7 @@ DELETION = "certificate.delete"
 class StoredData(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate's chain and versions from storage.
 
-    `wrong` is the reason why some of the data is missing. `gone` is set if storage doesn't have the certificate.
+    `read_error` says why some data is missing. `gone` is set if storage doesn't have the certificate.
     """
 
     chain: Sequence[Link] = ()
