@@ -114,8 +114,11 @@ async def secured(stream: Any, context: ssl.SSLContext, limit: float) -> trio.SS
     timed_stream = _Greeting(stream, limit)
     capturing_context = _Outspoken(context)
     tls_stream: trio.SSLStream[Any] = trio.SSLStream(
-        timed_stream, capturing_context, server_side=True, https_compatible=True
-    )  # type: ignore[arg-type]
+        timed_stream,
+        capturing_context,  # type: ignore[arg-type]
+        server_side=True,
+        https_compatible=True,
+    )
     failure: Exception | None = None
     try:
         await tls_stream.do_handshake()
