@@ -1,1 +1,1 @@
-"""Values and decisions. No clock, no network, no Trio: every result depends only on the arguments."""
+"""Domain values and rules. They use no clock, network or Trio: every result depends only on the arguments."""

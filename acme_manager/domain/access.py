@@ -12,33 +12,34 @@ from acme_manager.domain.names import is_plain, parse_identifier, parse_san
 from acme_manager.domain.patterns import ending_of, matches, outside
 from acme_manager.errors import InvalidRequest
 
-_MOST_VERDICTS = 20_000  # kept for each list of patterns
+_MOST_VERDICTS = 20_000  # per list of patterns
 
 
 @functools.lru_cache(maxsize=256)
 def _verdicts(patterns: tuple[str, ...]) -> Callable[[str, str], bool]:
-    """Return whether patterns cover all names of a certificate, by its `domain` and `san`.
+    """Return a function that checks whether the patterns cover all names in a certificate's `domain` and `san`.
 
-    That is remembered, as lists are looked through often.
+    Results are cached, because certificate lists are filtered often.
     """
 
     @functools.lru_cache(_MOST_VERDICTS)
-    def covered(domain: str, san: str) -> bool:
+    def covers_all_names(domain: str, san: str) -> bool:
         try:
-            values = [one.value for one in (parse_identifier(domain), *parse_san(san))]
-        except InvalidRequest:  # written by another program: nothing covers names that can't be read
+            values = [identifier.value for identifier in (parse_identifier(domain), *parse_san(san))]
+        except InvalidRequest:  # written by another program: no pattern covers invalid names
             values = [""]
         return not outside(values, patterns)
 
-    return covered
+    return covers_all_names
 
 
 @attrs.frozen
 class Access:
-    """An owner's certificates, or (None) those of all owners. With patterns, only those which they cover entirely.
+    """Selects the certificates of one owner, or of all owners if `owner` is None.
 
-    This server's own certificates are included only if `own` is set. With `keys`, it includes exactly the certificates
-    that have these, whatever their names are by now.
+    With patterns, a certificate is included only if they cover all of its names. This server's own certificates are
+    included only if `own` is set. With `keys`, exactly the certificates with these keys are included, whatever their
+    current names are.
     """
 
     owner: str | None = None
@@ -52,7 +53,7 @@ class Access:
 
     @property
     def limited(self) -> bool:
-        """Whether it may not include everything that its owner has."""
+        """Whether the filter may exclude some certificates of its owner."""
         return bool(self.domains or self.issuers or self.keys) or self._without_own
 
     @property
@@ -61,11 +62,11 @@ class Access:
 
     @property
     def endings(self) -> Collection[str]:
-        """What the main names that it covers end with: one of these, of which one may be empty. Not for `keys`."""
+        """The suffixes of which each included primary name has one. A suffix may be empty. Does not apply to `keys`."""
         return set(map(ending_of, self.domains)) or {""}
 
     def covers(self, certificate: Certificate) -> bool:
-        """Return whether it includes a certificate."""
+        """Return True if the filter includes the certificate."""
         if self.keys:
             return certificate.key in self.keys
         return (
@@ -80,7 +81,7 @@ EVERYTHING = Access()
 
 
 def compared_name(certificate: Certificate) -> str:
-    """Return the main name as it is compared with patterns; empty if it can't be read."""
+    """Return the primary name in the form that patterns are compared with; empty if the name is invalid."""
     if is_plain(certificate.domain):
         return certificate.domain.lower()
     try:

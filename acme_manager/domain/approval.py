@@ -49,9 +49,9 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     decisions: tuple[Decision, ...] = ()  # at most one per team
     purpose: str = ""
     requested_by: str = ""  # a token ID, `oidc <name>` or an API key
-    requester: str = ""  # the same for people to read; it outlives the token
+    requester: str = ""  # the display name of the requester, which outlives the token
     requested_at: int = 0  # Unix milliseconds
-    applicants: tuple[str, ...] = ()  # all tokens and people who asked for it; none of them may approve it
+    applicants: tuple[str, ...] = ()  # all tokens and users who made the request; none of them may approve it
 
     @property
     def id(self) -> str:
@@ -83,7 +83,7 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return any(decision.team == team and decision.status is Status.APPROVED for decision in self.decisions)
 
     def decided_by(self, status: Status) -> Sequence[str]:
-        """Return the people who made decisions of this kind."""
+        """Return the users who made a decision with this status."""
         people = [decision.by for decision in self.decisions if decision.status is status and decision.by]
         return list(dict.fromkeys(people))
 
@@ -100,16 +100,16 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
 
 def approval_id(owner: str, issuer: str, name: str) -> str:
-    """Return the ID of a request. It follows from the request, so a client that retries creates no duplicates."""
+    """Return the ID of a request. The ID is deterministic, so a client that retries creates no duplicates."""
     return hashlib.sha256(f"{owner}\0{issuer}\0{name}".encode()).hexdigest()[:_ID_CHARACTERS]
 
 
 @attrs.frozen(kw_only=True)
 class Participant:
-    """Somebody who views or acts on approval requests.
+    """A user or token that views or acts on approval requests.
 
-    `name` is in the form of `ApprovalRequest.requested_by`. `token` has the rights of somebody who acts for an owner.
-    `speaks_for_team` is False for people who may manage an owner's certificates, but are not members of its team.
+    `name` has the form of `ApprovalRequest.requested_by`. `token` has the permissions of a participant who acts for an
+    owner. `speaks_for_team` is False for users who may manage an owner's certificates, but are not members of its team.
     """
 
     name: str

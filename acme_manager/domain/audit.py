@@ -1,6 +1,6 @@
-"""The audit log: its entries and the search for them, what is only counted, and the segments in which storage has it.
+"""The audit log: entries, search, throttling of repeated entries, and the hash-chained segments in storage.
 
-Entries never contain secrets: they have no bodies and no credentials, and text that looks like a key is cut out.
+Entries never contain secrets: they have no bodies or credentials, and text that resembles a key is redacted.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from acme_manager.domain.names import searchable
 from acme_manager.domain.sanitize import without_private_keys
 from acme_manager.domain.sizes import shortened
 
-SYSTEM = "system"  # the actor if nobody requested the action
-LONGEST = 256  # characters per text
+SYSTEM = "system"  # the actor of actions that no user requested
+LONGEST = 256
 
-_KEY = re.compile(r"-----BEGIN .*", re.DOTALL)  # PEM, to the end of the text
+_KEY = re.compile(r"-----BEGIN .*", re.DOTALL)
 _CUT_OUT = "[cut out]"
 
 
 def safe_text(text: object) -> str:
-    """Return a text as an entry may contain it: limited in length, on one line, without PEM."""
-    found = without_private_keys(_KEY.sub(_CUT_OUT, str(text)[: 4 * LONGEST]))
-    if not found.isprintable():
-        found = "".join(c if c.isprintable() else " " for c in found)
-    return shortened(found, LONGEST)
+    """Return a text that is safe for an audit entry: limited in length, on one line, and without PEM."""
+    sanitized = without_private_keys(_KEY.sub(_CUT_OUT, str(text)[: 4 * LONGEST]))
+    if not sanitized.isprintable():
+        sanitized = "".join(character if character.isprintable() else " " for character in sanitized)
+    return shortened(sanitized, LONGEST)
 
 
 def actor_name(actor: str, purpose: str) -> str:
@@ -39,9 +39,9 @@ def actor_name(actor: str, purpose: str) -> str:
 
 
 def difference(before: Mapping[str, Any] | None, now: Mapping[str, Any]) -> str:
-    """Return in words how fields differ, which are texts or unordered lists: `labels: +cost=42; issuer: a → b`.
+    """Describe the changes to text and unordered list fields, such as `labels: +cost=42; issuer: a → b`.
 
-    `before` is None for something new.
+    `before` is None for a new object.
     """
     if before is None:
         return "; ".join(f"{name}: {_listed(value)}" for name, value in now.items() if value)
@@ -56,12 +56,12 @@ def _listed(value: Any) -> str:
 def _became(old: Any, new: Any) -> str:
     if isinstance(old or new, str):
         return f"{old or 'none'} → {new or 'none'}"
-    return added_and_removed(*(sorted(set(one) - set(other)) for one, other in ((new, old), (old, new))))
+    return added_and_removed(sorted(set(new) - set(old)), sorted(set(old) - set(new)))
 
 
 def added_and_removed(added: Iterable[str], removed: Iterable[str]) -> str:
-    """Return in words how a list changes: `+cost=42 -test`."""
-    return " ".join([*(f"+{one}" for one in added), *(f"-{one}" for one in removed)])
+    """Describe the change to a list, such as `+cost=42 -test`."""
+    return " ".join([*(f"+{item}" for item in added), *(f"-{item}" for item in removed)])
 
 
 def _text() -> Any:
@@ -70,10 +70,10 @@ def _text() -> Any:
 
 @attrs.frozen(kw_only=True)
 class AuditRecord:
-    """Something that somebody has done or tried to do. `at` is in Unix milliseconds.
+    """An audit log entry: an action that was performed or attempted. `at` is in Unix milliseconds.
 
-    `number` is its position in the log, starting at 1; 0 if it has none yet. `count` is the number of similar refusals
-    within a minute that it stands for (see RepeatThrottle).
+    `number` is the entry's position in the log, starting at 1; 0 if it has none yet. `count` is the number of similar
+    refusals within a minute that the entry represents (see AuditRepeatThrottle).
     """
 
     number: int = 0
@@ -84,50 +84,50 @@ class AuditRecord:
     action: str = _text()  # like `certificate.renew`; these names never change
     object: str = _text()  # a certificate's key, the ID of a token or an operation, or a node's name
     status: int = 0  # HTTP status; 0: there was no response
-    error: str = _text()  # why it was refused or failed
-    detail: str = _text()  # what it has changed, as in `difference`; earlier releases wrote it to `error`
+    error: str = _text()  # why the action was refused or failed
+    detail: str = _text()  # see `describe_field_changes`; earlier releases wrote the changes to `error`
     count: int = 1
     source: str = _text()  # the address that the request came from
-    forwarded_for: str = _text()  # where the request claims to come from: anybody can forge this
+    forwarded_for: str = _text()  # the origin that the request claims, which can be forged
     request_id: str = _text()
     node: str = _text()
 
     @property
     def refused(self) -> bool:
-        """Whether it was refused or failed."""
+        """Whether the action was refused or failed."""
         return self.status >= 400
 
 
 def entry_to_json(entry: AuditRecord) -> dict[str, Any]:
-    """Return the fields to store and show, without those that say nothing."""
+    """Return the fields of an entry for storage and display, without those that have their default value."""
     record = attrs.asdict(entry)
     return {name: value for name, value in record.items() if value and (name, value) != ("count", 1)}
 
 
 def entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
     """Parse an entry; unknown fields are ignored. Raises ValueError."""
-    known = {field.name: record[field.name] for field in attrs.fields(AuditRecord) if field.name in record}
-    for name, value in known.items():
-        wanted = str if name in _TEXTS else int
-        if type(value) is not wanted:
-            raise ValueError(f"'{name}' must be of type {wanted.__name__}")
-    if "at" not in known:
+    values = {field.name: record[field.name] for field in attrs.fields(AuditRecord) if field.name in record}
+    for name, value in values.items():
+        expected_type = str if name in _TEXTS else int
+        if type(value) is not expected_type:
+            raise ValueError(f"'{name}' must be of type {expected_type.__name__}")
+    if "at" not in values:
         raise ValueError("'at' is missing")
-    return AuditRecord(**known)
+    return AuditRecord(**values)
 
 
 _TEXTS = tuple(field.name for field in attrs.fields(AuditRecord) if field.default == "")
 
 
 class AuditSearch(msgspec.Struct, frozen=True, kw_only=True):
-    """Search criteria. Those that are empty, 0 or None match everything. Times are in Unix milliseconds."""
+    """Search criteria. A criterion that is empty, 0 or None matches everything. Times are in Unix milliseconds."""
 
     q: str = ""  # part of any text, ignoring case; `actor` and `object` match part of their fields likewise
     action: str = ""  # the whole action, or the part before a dot: `certificate` finds `certificate.renew`
     actor: str = ""
     object: str = ""
     owner: str | None = None
-    seen: Callable[[AuditRecord], bool] | None = None  # which of the owner's entries; None: all
+    seen: Callable[[AuditRecord], bool] | None = None  # filters the owner's entries; None: all
     since: int = 0
     until: int = 0  # inclusive
 
@@ -145,66 +145,72 @@ class AuditSearch(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _found_in(self, entry: AuditRecord) -> bool:
-        wanted = self.q.casefold()
-        return any(wanted in searchable(getattr(entry, name)) for name in _TEXTS)
+        query = self.q.casefold()
+        return any(query in searchable(getattr(entry, name)) for name in _TEXTS)
 
 
 KEY_READ = "key.read"
 
-_MINUTE, _DAY = 60_000, 86_400_000  # milliseconds
-_MOST_REFUSALS, _MOST_READS = 500, 20_000  # kinds that are tracked at the same time
+_MINUTE = 60_000
+_DAY = 86_400_000
+# limits on the groups of similar entries that are tracked at the same time
+_MOST_REFUSALS = 500
+_MOST_READS = 20_000
 
 
 class _Kind(msgspec.Struct):
     since: int
-    last: AuditRecord | None = None  # of those that were only counted
+    last: AuditRecord | None = None
     count: int = 0
 
 
 class _Repeats:
-    """Lets the first entry of a kind through, then one per period (milliseconds) with the number that followed."""
+    """Admits the first entry of a group, then emits one entry per period with the number of suppressed entries."""
 
     def __init__(self, period: int) -> None:
-        self._period, self._kinds = period, dict[Hashable, _Kind]()
+        self._period = period
+        self._kinds = dict[Hashable, _Kind]()
 
     def has_room(self, key: Hashable, most: int) -> bool:
         return key in self._kinds or len(self._kinds) < most
 
     def admits(self, key: Hashable, entry: AuditRecord) -> bool:
-        kind = self._kinds.get(key)
-        if kind is None:
+        group = self._kinds.get(key)
+        if group is None:
             self._kinds[key] = _Kind(entry.at)
             return True
-        if kind.last is not None and kind.last.owner != entry.owner:  # none of them is to read about the others
+        if group.last is not None and group.last.owner != entry.owner:  # owners must not learn about each other
             entry = attrs.evolve(entry, owner="", object="")
-        kind.last, kind.count = entry, kind.count + 1
+        group.last = entry
+        group.count += 1
         return False
 
     def due(self, now: int) -> list[AuditRecord]:
-        found = []
-        for key, kind in tuple(self._kinds.items()):
-            if not kind.since <= now < kind.since + self._period:
-                if kind.last is None:
+        summaries = []
+        for key, group in tuple(self._kinds.items()):
+            if not group.since <= now < group.since + self._period:
+                if group.last is None:
                     del self._kinds[key]
                 else:
-                    found.append(attrs.evolve(kind.last, count=kind.count))
+                    summaries.append(attrs.evolve(group.last, count=group.count))
                     self._kinds[key] = _Kind(now)
-        return found
+        return summaries
 
 
 class RepeatThrottle:
-    """Combines refusals of a kind within a minute, and reads of a private key within a day.
+    """Combines similar refusals within a minute, and reads of a private key within a day, into one audit entry.
 
-    Refusals of a kind have the same source, actor, action and status; for unknown callers, just the same source. What
-    is open for anybody has the same source and action, and reads the same source, actor and certificate. Everything
-    else passes.
+    Refusals are grouped by source, actor, action and status; those of unknown callers only by source. Actions that need
+    no authentication are grouped by source and action, and key reads by source, actor and certificate. All other
+    entries pass.
     """
 
     def __init__(self) -> None:
-        self._refusals, self._reads = _Repeats(_MINUTE), _Repeats(_DAY)
+        self._refusals = _Repeats(_MINUTE)
+        self._reads = _Repeats(_DAY)
 
     def admits(self, entry: AuditRecord, *, for_anybody: bool = False) -> bool:
-        """Return whether to log an entry now; if not, it has been counted."""
+        """Return True if the entry should be logged now. Otherwise it is counted for a later summary."""
         key: Hashable = entry.source, entry.actor, entry.object
         if not (entry.refused or for_anybody):
             if entry.action != KEY_READ or not self._reads.has_room(key, _MOST_READS):
@@ -214,29 +220,28 @@ class RepeatThrottle:
         if for_anybody:
             key = entry.source, entry.action
         if not self._refusals.has_room(key, _MOST_REFUSALS):
-            key, entry = None, attrs.evolve(entry, source="many others", forwarded_for="")
+            key = None
+            entry = attrs.evolve(entry, source="many others", forwarded_for="")
         return self._refusals.admits(key, entry)
 
     def due(self, now: int) -> list[AuditRecord]:
-        """Return one entry for each kind whose time is over, with the number of those that were counted."""
+        """Return a summary entry, with the number of suppressed entries, for each group whose period has ended."""
         return [*self._refusals.due(now), *self._reads.due(now)]
 
 
 class AuditEvent(msgspec.Struct, frozen=True):
-    """What an action is to people, and what `object` and `detail` of its entries have; empty: nothing."""
+    """The display text of an audit action, and the contents of its entries' `object` and `detail` (empty: unused)."""
 
     words: str
     object: str = ""
     detail: str = ""
 
 
-_CERTIFICATE, _OWNER, _TOKEN, _OPERATION, _ACCOUNT = (
-    "certificate",
-    "the owner",
-    "ID of the token",
-    "ID of the bulk operation",
-    "ID of the account",
-)
+_CERTIFICATE = "certificate"
+_OWNER = "the owner"
+_TOKEN = "ID of the token"
+_OPERATION = "ID of the bulk operation"
+_ACCOUNT = "ID of the account"
 _APPROVAL = "the requesting owner and the name"
 _APPROVAL_DETAIL = "the issuer and the previous status"
 _SELECTION = "the action and the number of certificates"
@@ -340,19 +345,19 @@ EVENTS: Mapping[str, AuditEvent] = {
     "login.refused": AuditEvent("Failed to log in"),
     "logout": AuditEvent("Logged out"),
 }
-"""Every action. Their names never change: programs that read the log rely on them. The manual lists them, too."""
+"""All audit actions. Their names never change: programs that read the log rely on them, and the manual lists them."""
 
 
-MOST_BREAKS = 20  # to report
-_MOST = 100  # entries in a segment: a search reads whole ones
-_MOST_STRINGS = 400  # in a segment that is not packed: OpenBao refuses requests with more than 1000
+MOST_BREAKS = 20
+_MOST = 100  # a search reads whole segments
+_MOST_STRINGS = 400  # OpenBao refuses requests with more than 1000
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the chain starts and ends: `before` is that of the first segment, `digest` is the digest of the last.
+    """The start and end of the hash chain: `before` is copied from the first segment, `digest` is the last one's hash.
 
-    `last` is 0 if there are no segments; `entry` is the number of the newest entry. `version` is that of its record in
-    storage, which does not have it.
+    `last` is 0 if there are no segments. `entry` is the number of the newest entry. `version` is the storage version of
+    the head's record, and is not part of that record.
     """
 
     first: int = 1
@@ -364,7 +369,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChainBreak(msgspec.Struct, frozen=True):
-    """A place where the chain is not as it was written."""
+    """A segment at which the hash chain differs from how it was written."""
 
     segment: int
     words: str
@@ -376,39 +381,39 @@ def digest(record: Mapping[str, Any]) -> str:
 
 
 def fitting(entries: Sequence[AuditRecord], *, packed: bool) -> Sequence[AuditRecord]:
-    """Return as many of the first entries as fit into a segment.
+    """Return as many leading entries as fit into one segment.
 
-    `packed`: whether storage gets long lists as one text (storage/vault.py).
+    `packed` is True if storage receives long lists as a single string (storage/vault.py).
     """
     if packed:
         return entries[:_MOST]
-    room = _MOST_STRINGS
+    strings_left = _MOST_STRINGS
     for count, entry in enumerate(entries):
-        room -= 2 * len(entry_to_json(entry))
-        if room < 0:
+        strings_left -= 2 * len(entry_to_json(entry))
+        if strings_left < 0:
             return entries[:count]
     return entries
 
 
 def segment_of(number: int, before: str, entries: Iterable[AuditRecord]) -> dict[str, Any]:
-    """Return the secret with entries that are stored together. The first one has number 1 and an empty `before`."""
+    """Return the storage record of a segment. The first segment has number 1 and an empty `previous_hash`."""
     return {"number": number, "before": before, "entries": list(map(entry_to_json, entries))}
 
 
 def entries_of(record: Mapping[str, Any] | None) -> tuple[AuditRecord, ...]:
-    """Return the readable entries of a stored segment: one that was tampered with must not hide the others."""
-    found = record.get("entries") if record is not None else None
+    """Return the readable entries of a stored segment. A tampered entry must not hide the other entries."""
+    raw_entries = record.get("entries") if record is not None else None
     entries = []
-    for one in found if isinstance(found, list) else ():
+    for raw_entry in raw_entries if isinstance(raw_entries, list) else ():
         try:
-            entries.append(entry_from_json(one))
+            entries.append(entry_from_json(raw_entry))
         except (ValueError, TypeError, AttributeError):
             continue
     return tuple(entries)
 
 
 def head_from_json(record: Mapping[str, Any]) -> Head:
-    """Parse the head. Raises ValueError."""
+    """Parse the head of the hash chain. Raises ValueError."""
     try:
         first, last, entry = (int(record[name]) for name in ("first", "last", "entry"))
         return Head(first=first, before=str(record["before"]), last=last, digest=str(record["digest"]), entry=entry)
@@ -417,22 +422,25 @@ def head_from_json(record: Mapping[str, Any]) -> Head:
 
 
 class ChainCheck:
-    """Follows a chain from its oldest segment, and records where it is broken."""
+    """Verifies the hash chain from its oldest segment, and records where the chain is broken."""
 
     def __init__(self, before: str | None) -> None:
-        self._digest = before  # of the previous segment; None if that is missing
+        self._digest = before  # None if the previous segment is missing
         self.breaks: list[ChainBreak] = []
-        self.last = self.segments = self.entries = 0
+        self.last = 0
+        self.segments = 0
+        self.entries = 0
 
     def take(self, number: int, record: Mapping[str, Any] | None) -> None:
-        """Check what is stored in the place of segment `number`."""
+        """Verify the record that is stored as segment `number`; None means that it is missing."""
         self.last = number
         if record is None:
             self._note(number, "the segment is missing")
             self._digest = None
             return
         entries = record.get("entries")
-        self.segments, self.entries = self.segments + 1, self.entries + len(entries_of(record))
+        self.segments += 1
+        self.entries += len(entries_of(record))
         if record.get("number") != number:
             self._note(number, f"the segment was replaced by segment {record.get('number')}")
         elif not isinstance(entries, list) or len(entries_of(record)) != len(entries):

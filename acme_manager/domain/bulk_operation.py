@@ -1,7 +1,7 @@
-"""Operations on many certificates at once: replace, renew, revoke or move everything that a selector matches.
+"""Bulk operations: replace, renew, revoke or move all certificates that a selector matches.
 
-The certificates of an operation are not recorded. One belongs to it while it is selected and was issued before the
-operation started, so the record of an operation is small, and any node can continue it.
+The certificates of an operation are not recorded. A certificate belongs to an operation while it matches the selector
+and was issued before the operation started. The operation's record is therefore small, and any node can continue it.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ class OperationKind(enum.StrEnum):
     """The action that a bulk operation performs on each selected certificate."""
 
     REPLACE = "replace"
-    """Issue a new one with a new key; then, if requested, revoke the old one."""
+    """Issue a new certificate with a new key; then, if requested, revoke the old certificate."""
     RENEW = "renew"
-    """Issue a new one like any renewal, with the host's own CSR if there is one."""
+    """Renew the certificate as usual, with the host's own CSR if there is one."""
     REVOKE = "revoke"
-    """Revoke it, then delete it."""
+    """Revoke the certificate, then delete it."""
     MOVE = "move"
-    """Issue a new one like any renewal, but at another CA, which also renews it from then on."""
+    """Renew the certificate at another CA, which also handles all later renewals."""
 
 
 class OperationState(enum.StrEnum):
@@ -51,24 +51,24 @@ class OperationState(enum.StrEnum):
 
     @property
     def over(self) -> bool:
-        """Whether nothing more will happen."""
+        """Whether the operation has ended."""
         return self in {OperationState.ABORTED, OperationState.DONE}
 
 
 @attrs.frozen(kw_only=True)
 class Selector:
-    """Which certificates: those that match every field that is set. A field matches if one of its values does."""
+    """Selects the certificates that match every field that is set. A field matches if any of its values does."""
 
     all: bool = False
-    issuers: tuple[str, ...] = ()  # the issuer that renews it, or the fallback that issued it
+    issuers: tuple[str, ...] = ()  # the issuer that renews the certificate, or the fallback that issued it
     owners: tuple[str, ...] = ()
-    names: tuple[str, ...] = ()  # globs, for any of their domains or their name
+    names: tuple[str, ...] = ()  # globs, matched against each domain and the certificate's name
     key_types: tuple[str, ...] = ()
     serials: tuple[str, ...] = ()  # hexadecimal
     labels: tuple[str, ...] = ()  # `name=value`, or `name` with any value; all must match
-    ari: bool = False  # those that the CA wants renewed early (RFC 9773)
+    ari: bool = False  # certificates that the CA wants renewed early (RFC 9773)
     issued_before: int = 0  # Unix milliseconds
-    keys: tuple[str, ...] = ()  # of certificates: those of a drill, a key replacement or a host lock-out
+    keys: tuple[str, ...] = ()  # certificate keys, for a drill, a key replacement or a host lock-out
 
     @property
     def empty(self) -> bool:
@@ -76,7 +76,7 @@ class Selector:
         return self == Selector()
 
     def matches(self, certificate: Certificate, state: RenewalState, began: int) -> bool:
-        """Return whether an operation that started at `began` (Unix milliseconds) selects a certificate."""
+        """Return True if an operation that started at `started_at` (Unix milliseconds) selects the certificate."""
         issuers, owners, serials, keys = self._sets
         return (
             (not keys or certificate.key in keys)
@@ -91,7 +91,7 @@ class Selector:
         )
 
     def named(self, serials: AbstractSet[str]) -> AbstractSet[str]:
-        """Return which of these serial numbers it names."""
+        """Return the subset of these serial numbers that the selector lists."""
         return self._sets[2] & serials
 
     @functools.cached_property
@@ -112,12 +112,12 @@ class Selector:
         return any(self._names.cover(name.strip()) for name in names)
 
     def _old_enough(self, certificate: Certificate) -> bool:
-        life = life_of(certificate)
-        return life is None or milliseconds(life.start) < self.issued_before
+        validity = life_of(certificate)
+        return validity is None or milliseconds(validity.start) < self.issued_before
 
 
 def plain_serial(text: str) -> str:
-    """Return a serial number as in our records, from any format that tools print, and from our own CSV files."""
+    """Convert a serial number to the stored form, from any format that tools print or that our CSV files use."""
     return text.lower().lstrip("'").removeprefix("0x").replace(":", "").replace(" ", "").lstrip("0")
 
 
@@ -130,20 +130,22 @@ def wanted_early(certificate: Certificate, state: RenewalState, began: int) -> b
     """Return whether the CA wants early renewal: its window has started, or ends in the first half of the lifetime."""
     if state.ari is None:
         return False
-    life = life_of(certificate)
-    return milliseconds(state.ari.start) <= began or (life is not None and state.ari.end < life.start + life.length / 2)
+    validity = life_of(certificate)
+    return milliseconds(state.ari.start) <= began or (
+        validity is not None and state.ari.end < validity.start + validity.length / 2
+    )
 
 
 @attrs.frozen(kw_only=True)
 class Failure:
-    """What went wrong with one certificate."""
+    """The failure of a bulk operation for one certificate."""
 
     key: str
     cause: str
     error: str
 
 
-MOST_FAILURES = 100  # per record
+MOST_FAILURES = 100  # per operation
 
 
 @attrs.frozen(kw_only=True)
@@ -162,34 +164,34 @@ class Outcome:
 
 @attrs.frozen(kw_only=True)
 class Operation:
-    """One operation. Times and durations are in milliseconds; times are since 1970, 0 if not set."""
+    """A bulk operation. Durations are in milliseconds; times are in Unix milliseconds, and 0 if not set."""
 
     id: str
     kind: OperationKind
     selector: Selector
-    revoke: bool = False  # REPLACE: revoke the old one once the new one is stored
+    revoke: bool = False  # REPLACE: revoke the old certificate once the new one is stored
     reason: Reason | None = None  # for the revocation
     same_key: bool = False  # hosts may keep using a compromised key
     new_key: bool = False  # REPLACE: hosts must generate a new key, whatever the reason
-    to: str = ""  # MOVE: the other issuer
+    to: str = ""  # MOVE: the target issuer
     new_key_type: str = ""  # REPLACE: of the new keys; empty: as before
-    until: int = 0  # the turns of certificates are spread until then
-    calm: bool = False  # renewals keep to the calendar
-    share: int = 0  # a drill with so many percent of what was selected
-    outcome: Outcome | None = None  # of a drill that is over
+    until: int = 0  # processing is spread out until this time
+    calm: bool = False  # renewals respect the renewal calendar
+    share: int = 0  # for a drill: the percentage of the selected certificates
+    outcome: Outcome | None = None  # of a finished drill
     created_by: str = ""
     started_at: int
     state: OperationState = OperationState.RUNNING
     total: int  # certificates selected when it started
     since: int  # start of the current state
-    active: int = 0  # how long it had run before that
+    active: int = 0  # running time before the current state
     ended_at: int = 0
-    left: int = 0  # once it is over: certificates that were not processed; if done, they had been removed
-    failures: tuple[Failure, ...] = ()  # if aborted: what was tried without success; of a drill: who was not reached
+    left: int = 0  # after the end: unprocessed certificates; if DONE, these had been removed
+    failures: tuple[Failure, ...] = ()  # if aborted: failed attempts; for a drill: undeployed certificates
 
     @property
     def revokes(self) -> bool:
-        """Whether the certificates that it covers are revoked."""
+        """Whether the operation revokes the certificates that it covers."""
         return self.revoke or self.kind is OperationKind.REVOKE
 
     @property
@@ -205,52 +207,56 @@ class Operation:
 
     def covers(self, certificate: Certificate, state: RenewalState) -> bool:
         """Return whether the operation still has to process a certificate."""
-        began = self.started_at
-        there = self.kind is OperationKind.MOVE and certificate.next_issuer == self.to
-        left = certificate.issued_at < began and not (there or self.spares(certificate))
-        return left and self.selector.matches(certificate, state, began)
+        started_at = self.started_at
+        already_moved = self.kind is OperationKind.MOVE and certificate.next_issuer == self.to
+        is_unprocessed = certificate.issued_at < started_at and not (already_moved or self.spares(certificate))
+        return is_unprocessed and self.selector.matches(certificate, state, started_at)
 
     def spares(self, certificate: Certificate) -> bool:
-        """Return whether a certificate can't get the new type of key, since its host or ACME client makes it."""
-        elsewhere = bool(certificate.csr or certificate.acme_account)
-        return bool(self.new_key_type) and elsewhere and self.reason is not Reason.keyCompromise
+        """Return True if a certificate can't get the new key type, because its host or ACME client generates the key."""
+        has_external_key = bool(certificate.csr or certificate.acme_account)
+        return bool(self.new_key_type) and has_external_key and self.reason is not Reason.keyCompromise
 
     def turn_of(self, certificate: Certificate) -> int:
-        """Return when it is a certificate's turn; 0: at once. After a pause, those that are left keep their density."""
+        """Return when a certificate is to be processed, in Unix milliseconds; 0 means immediately.
+
+        After a pause, the remaining certificates keep their density.
+        """
         if not (self.until or self.calm):
             return 0
         return self.since + int((max(self.until, self.since) - self.since) * spread(f"{self.id} {certificate.key}"))
 
     def missed_by(self, new: Certificate) -> bool:
-        """Return whether an order that did not heed the operation has left undone what it is for."""
+        """Return True if a certificate that was ordered without regard to the operation does not fulfill it."""
         return self.kind is OperationKind.MOVE or self.new_key_type not in {"", key_type_of(new)}
 
     def awaits(self, certificate: Certificate, now: int) -> AbstractSet[str]:
-        """Return the serial numbers of what an ACME client has yet to renew, beside the current certificate.
+        """Return the serial numbers, other than the current certificate's, that an ACME client has yet to renew.
 
-        Only those count that the selection names. Renewal information tells their client to renew them.
+        Only serial numbers that the selector lists count. Renewal information (ARI) asks the client to renew them.
         """
         if self.kind not in {OperationKind.REPLACE, OperationKind.RENEW} or not certificate.acme_account:
             return frozenset()
         return self._named(certificate, others_in_use(certificate, now))
 
     def ends(self, certificate: Certificate, now: int) -> AbstractSet[str]:
-        """Return the serial numbers of what it has to revoke beside the current certificate, which stays.
+        """Return the serial numbers to revoke, other than that of the current certificate, which stays valid.
 
-        Only those count that the selection names. What an ACME client uses has to be replaced first, if that is wanted.
+        Only serial numbers that the selector lists count. If the operation replaces certificates, those that an ACME
+        client uses must be replaced first.
         """
         if not self.revokes:
             return frozenset()
-        there = {one.serial for one in others_of(certificate) if one.expires_at > now}
-        return self._named(certificate, there - self.awaits(certificate, now))
+        unexpired = {other.serial for other in others_of(certificate) if other.expires_at > now}
+        return self._named(certificate, unexpired - self.awaits(certificate, now))
 
     def _named(self, certificate: Certificate, serials: AbstractSet[str]) -> AbstractSet[str]:
-        named = self.selector.named(serials)
-        before = replace(certificate, moved_to="")  # nobody knows whether an earlier one is from before a move
-        return {one for one in named if self.covers(with_serial(before, one), NOTHING_KNOWN)}
+        selected = self.selector.named(serials)
+        unmoved = replace(certificate, moved_to="")  # an earlier certificate may predate the move
+        return {serial for serial in selected if self.covers(with_serial(unmoved, serial), NOTHING_KNOWN)}
 
     def active_at(self, now: int) -> int:
-        """Return how long it has run, without pauses."""
+        """Return how many milliseconds the operation has run, excluding pauses."""
         return self.active + (max(now - self.since, 0) if self.state is OperationState.RUNNING else 0)
 
     def moved_to(self, state: OperationState, now: int) -> Operation:
@@ -263,83 +269,99 @@ class Operation:
         }
         if self.state not in allowed[state]:
             raise ValueError(f"operation {self.id} is {self.state}")
-        ended = now if state.over else 0
-        return attrs.evolve(self, state=state, active=self.active_at(now), since=now, ended_at=ended)
+        ended_at = now if state.over else 0
+        return attrs.evolve(self, state=state, active=self.active_at(now), since=now, ended_at=ended_at)
 
 
 class Demands(msgspec.Struct, frozen=True, kw_only=True):
-    """What the open operations require for one certificate."""
+    """The requirements of all open bulk operations for one certificate."""
 
-    forced: str = ""  # why it must be renewed
-    turn: int = 0  # when that is to be done, in Unix milliseconds; 0: now
-    calm: bool = False  # even so, it keeps to the calendar
-    held: str = ""  # why it must not be renewed automatically
-    new_key: str = ""  # the operation that waits for its host to create a new key
-    revoke: Reason | None = None  # reason for revoking the old one, once there is a new one
-    move_to: str = ""  # the issuer to renew it at, from now on
-    new_key_type: str = ""  # of its next key, if we make that
+    forced: str = ""  # why the certificate must be renewed
+    turn: int = 0  # of the forced renewal, in Unix milliseconds; 0: now
+    calm: bool = False  # applies to the forced renewal
+    held: str = ""  # why the certificate must not be renewed automatically
+    new_key: str = ""  # the ID of the operation that waits for the host to create a new key
+    revoke: Reason | None = None  # the reason for revoking the old certificate after its replacement
+    move_to: str = ""  # the issuer of this and all later renewals
+    new_key_type: str = ""  # of the next key, if the server generates it
 
 
 UNTOUCHED = Demands()
 
 
 def demands_on(operations: Iterable[Operation], certificate: Certificate, state: RenewalState) -> Demands:
-    """Return what is required for a certificate. One to be revoked, or with a leaked key, is not simply renewed."""
-    found = [one for one in operations if not one.state.over and one.covers(certificate, state)]
-    if not found:
+    """Return the requirements of open operations for a certificate.
+
+    Renewal is put on hold if the certificate is to be revoked, or if its host must first replace the key.
+    """
+    pending = [
+        operation for operation in operations if not operation.state.over and operation.covers(certificate, state)
+    ]
+    if not pending:
         return UNTOUCHED
-    renewing = [one for one in found if one.kind is not OperationKind.REVOKE and one.state is OperationState.RUNNING]
-    keyless = next((one for one in found if one.wants_new_keys and certificate.csr), None)
-    doomed = next((one for one in found if one.kind is OperationKind.REVOKE), None)
-    held = ""
-    if doomed is not None:
-        held = f"bulk operation {doomed.id} will revoke this certificate"
-    elif keyless is not None:
-        held = (
-            f"bulk operation {keyless.id} requires a new key: agents generate the key in their next run,"
+    renewing = [
+        operation
+        for operation in pending
+        if operation.kind is not OperationKind.REVOKE and operation.state is OperationState.RUNNING
+    ]
+    awaiting_key = next((operation for operation in pending if operation.wants_new_keys and certificate.csr), None)
+    revoking = next((operation for operation in pending if operation.kind is OperationKind.REVOKE), None)
+    hold_reason = ""
+    if revoking is not None:
+        hold_reason = f"bulk operation {revoking.id} will revoke this certificate"
+    elif awaiting_key is not None:
+        hold_reason = (
+            f"bulk operation {awaiting_key.id} requires a new key: agents generate the key in their next run,"
             " other clients must submit a new CSR"
         )
-    reasons = [Reason.superseded if one.reason is None else one.reason for one in found if one.revoke]
-    first = min(renewing, key=lambda one: one.turn_of(certificate), default=None)
+    reasons = [
+        Reason.superseded if operation.reason is None else operation.reason for operation in pending if operation.revoke
+    ]
+    earliest = min(renewing, key=lambda operation: operation.turn_of(certificate), default=None)
     return Demands(
-        forced=f"bulk operation {first.id}: {first.kind}" if first and not held else "",
-        turn=first.turn_of(certificate) if first else 0,
-        calm=first is not None and first.calm,
-        held=held,
-        new_key=keyless.id if keyless else "",
-        # A CA revokes only once: of several reasons, prefer the one that tells others not to trust the key.
-        revoke=min(reasons, key=lambda one: one is not Reason.keyCompromise, default=None),
-        move_to=next((one.to for one in renewing if one.kind is OperationKind.MOVE), ""),
-        new_key_type=next((one.new_key_type for one in renewing if one.new_key_type), ""),
+        forced=f"bulk operation {earliest.id}: {earliest.kind}" if earliest and not hold_reason else "",
+        turn=earliest.turn_of(certificate) if earliest else 0,
+        calm=earliest is not None and earliest.calm,
+        held=hold_reason,
+        new_key=awaiting_key.id if awaiting_key else "",
+        # A CA revokes only once, so prefer the reason that marks the key as untrusted.
+        revoke=min(reasons, key=lambda reason: reason is not Reason.keyCompromise, default=None),
+        move_to=next((operation.to for operation in renewing if operation.kind is OperationKind.MOVE), ""),
+        new_key_type=next((operation.new_key_type for operation in renewing if operation.new_key_type), ""),
     )
 
 
 def revocation_of(operations: Iterable[Operation], old: Certificate, state: RenewalState) -> Reason | None:
-    """Return why operations want a certificate revoked once it has been replaced; None if they don't."""
-    # What replaces the certificate hides it from an operation that was going to revoke and delete it.
-    return demands_on([attrs.evolve(one, revoke=one.revokes) for one in operations], old, state).revoke
+    """Return the reason with which operations require a replaced certificate to be revoked; None if they don't."""
+    # The replacement hides the certificate from an operation that was going to revoke and delete it.
+    return demands_on(
+        [attrs.evolve(operation, revoke=operation.revokes) for operation in operations], old, state
+    ).revoke
 
 
 def issued_at(
     operations: Collection[Operation], new: Certificate, state: RenewalState, now: int, heeded: Collection[str]
 ) -> int:
-    """Return when a new certificate counts as issued (Unix milliseconds): that decides what operations still cover.
+    """Return when a new certificate counts as issued, in Unix milliseconds. This decides which operations cover it.
 
-    `operations` are open, and `heeded` are the IDs of those that were when it was requested. `new` has no `issued_at`.
+    `operations` are open now, and `applied_operation_ids` were open when the certificate was requested.
+    `new_certificate` has no `issued_at` yet.
     """
-    # These came later, and want the certificate revoked or its host's key replaced: the order did neither.
-    missed = [one for one in operations if one.id not in heeded and demands_on([one], new, state).held]
-    # Nor does one heed what is paused.
-    missed += [
-        one
-        for one in operations
-        if (one.id not in heeded or one.state is OperationState.PAUSED)
-        and one.covers(new, state)
-        and one.missed_by(new)
+    # Operations that started later and require revocation or a new host key: the order did neither.
+    missed = [
+        operation for operation in operations if operation.id not in heeded and demands_on([operation], new, state).held
     ]
-    # Leaders' clocks differ: the others must not take it for a certificate that they have yet to replace.
-    done = [one.started_at for one in operations if one not in missed]
-    return min([max([now, *done]), *(one.started_at - 1 for one in missed)])
+    # An order does not apply paused operations either.
+    missed += [
+        operation
+        for operation in operations
+        if (operation.id not in heeded or operation.state is OperationState.PAUSED)
+        and operation.covers(new, state)
+        and operation.missed_by(new)
+    ]
+    # Leaders' clocks differ, and fulfilled operations must not treat the new certificate as still to be replaced.
+    fulfilled_start_times = [operation.started_at for operation in operations if operation not in missed]
+    return min([max([now, *fulfilled_start_times]), *(operation.started_at - 1 for operation in missed)])
 
 
 def check_selector(selector: Selector) -> None:
@@ -353,11 +375,13 @@ def check_selector(selector: Selector) -> None:
     if selector.all and selector != Selector(all=True):
         raise InvalidRequest("'all' selects everything: remove either 'all' or the other selectors", "all")
     lists = {name: value for name, value in attrs.asdict(selector, recurse=False).items() if isinstance(value, tuple)}
-    if where := next((name for name, texts in lists.items() if not all(map(str.strip, texts))), ""):
+    empty_field = next((name for name, texts in lists.items() if not all(map(str.strip, texts))), "")
+    if empty_field:
         raise InvalidRequest(
-            f"'{where}' has an empty value, which could match unintended certificates: remove the empty value", where
+            f"'{empty_field}' has an empty value, which could match unintended certificates: remove the empty value",
+            empty_field,
         )
-    size = sum(sum(map(size_of, one)) for one in lists.values())
+    size = sum(sum(map(size_of, texts)) for texts in lists.values())
     if size > SELECTION_TEXT:
         raise InvalidRequest(
             f"the certificate selection is too long ({size} bytes; at most {SELECTION_TEXT} are allowed): "
@@ -371,11 +395,11 @@ def instant_of(text: str, where: str) -> int:
     if not text:
         return 0
     try:
-        at = datetime.fromisoformat(text)
-        if at.tzinfo is None:
+        parsed = datetime.fromisoformat(text)
+        if parsed.tzinfo is None:
             raise ValueError("no offset")
     except ValueError as error:
         raise InvalidRequest(
             f"'{where}' must be a time like '2026-11-24T12:00:00Z', not '{text[:40]}'", where
         ) from error
-    return milliseconds(at)
+    return milliseconds(parsed)

@@ -46,16 +46,16 @@ class Crl(msgspec.Struct, frozen=True, kw_only=True):
         return self.next_update - self.this_update
 
     def share_left(self, now: datetime) -> float:
-        """Return the share of its lifetime that is left: 1 when it is new, and 0 or less when it has expired."""
+        """Return the share of the CRL's lifetime that is left: 1 when new, and 0 or less when expired."""
         return (self.next_update - now) / max(self.lifetime, timedelta(seconds=1))
 
 
 class Authority(msgspec.Struct, frozen=True, kw_only=True):
     """A root or intermediate in a PKI engine. `crl` is None if the engine can't sign a CRL with it."""
 
-    issuer_id: str  # the engine's name for it
+    issuer_id: str  # the engine's ID of this CA
     certificate: x509.Certificate
-    is_default: bool = False  # whether the engine signs with it, unless a role names another issuer
+    is_default: bool = False  # whether the engine signs with this CA, unless a role names another issuer
     retired: bool = False  # only for roots
     crl: Crl | None = None
 

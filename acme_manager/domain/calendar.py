@@ -1,4 +1,4 @@
-"""The calendar of renewals: allowed times and freezes, in the syntax of the configuration.
+"""The renewal calendar: renewal windows and freezes, in the syntax of the configuration.
 
 A span consists of days, hours, or both: `[DAYS] [HH:MM-HH:MM]`. DAYS is one of
 
@@ -26,7 +26,7 @@ _WEEKDAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _HOURS = re.compile(r"(\d\d):([0-5]\d)-(\d\d):([0-5]\d)", re.ASCII)
 _DATE = re.compile(r"(?:\d{4}-)?\d\d-\d\d", re.ASCII)
-_MINUTES = 24 * 60  # per day
+_MINUTES = 24 * 60
 _DAY = timedelta(days=1)
 _REMEDY = (
     "use days, hours or both, such as 'tue 06:00-10:00', 'mon-fri', '22:00-04:00', 'dec', 'nov-jan', '2026-12-24', "
@@ -38,8 +38,10 @@ Days = Callable[[date], bool]
 
 @attrs.frozen
 class Span:
-    """A recurring span of time. `start` and `end` are minutes of the day; if `end` is not after `start`, it is on the
-    next day, and `days` applies to the day of the start."""
+    """A recurring span of time. `start` and `end` are minutes of the day.
+
+    If `end` is not after `start`, the span ends on the next day, and `days` applies to the day of the start.
+    """
 
     text: str
     days: Days = attrs.field(repr=False, eq=False)
@@ -48,7 +50,8 @@ class Span:
 
     def holds(self, local: datetime) -> bool:
         """Return whether a local time is in the span."""
-        today, minute = local.date(), local.hour * 60 + local.minute
+        today = local.date()
+        minute = local.hour * 60 + local.minute
         if self.start < self.end:
             return self.start <= minute < self.end and self.days(today)
         return (minute >= self.start and self.days(today)) or (minute < self.end and self.days(today - _DAY))
@@ -62,7 +65,7 @@ class Opening(msgspec.Struct, frozen=True):
 
 
 class Calendar(msgspec.Struct, frozen=True):
-    """Allowed times (none: always), freezes that take precedence over them, and the time zone of both."""
+    """Renewal windows (none: always allowed), freezes that take precedence over them, and the time zone of both."""
 
     windows: tuple[Span, ...] = ()
     freezes: tuple[Span, ...] = ()
@@ -74,28 +77,29 @@ class Calendar(msgspec.Struct, frozen=True):
         return not (self.windows or self.freezes)
 
     def against(self, at: datetime) -> str | None:
-        """Return the freeze or the allowed times that rule out a time; None if it is allowed."""
+        """Describe the freeze or the renewal windows that rule out a time; None if the time is allowed."""
         if self.empty:
             return None
         local = at.astimezone(self.zone)
-        frozen = next((one for one in self.freezes if one.holds(local)), None)
-        if frozen is not None:
-            return f"the renewal freeze '{frozen.text}' ({self.zone})"
-        if self.windows and not any(one.holds(local) for one in self.windows):
-            return f"the renewal windows {', '.join(repr(one.text) for one in self.windows)} ({self.zone})"
+        active_freeze = next((freeze for freeze in self.freezes if freeze.holds(local)), None)
+        if active_freeze is not None:
+            return f"the renewal freeze '{active_freeze.text}' ({self.zone})"
+        if self.windows and not any(window.holds(local) for window in self.windows):
+            return f"the renewal windows {', '.join(repr(window.text) for window in self.windows)} ({self.zone})"
         return None
 
     def next_allowed(self, at: datetime, until: datetime) -> Opening | None:
-        """Return the first allowed period between two times, limited to these; None if there is none."""
+        """Return the first allowed period between two times, clipped to them; None if there is none."""
         return next(self._openings(at, until), None)
 
     def last_allowed(self, at: datetime, since: datetime) -> Opening | None:
-        """Return the last allowed period between two times, limited to these; None if there is none."""
+        """Return the last allowed period between two times, clipped to them; None if there is none."""
         return next(iter(deque(self._openings(since, at), maxlen=1)), None)
 
     def _openings(self, after: datetime, before: datetime) -> Iterator[Opening]:
         start: datetime | None = None
-        for edge in chain([after], self._edges(after, before)) if after < before else ():
+        edges = chain([after], self._edges(after, before)) if after < before else ()
+        for edge in edges:
             closed = self.against(edge) is not None
             if start is None and not closed:
                 start = edge
@@ -109,17 +113,18 @@ class Calendar(msgspec.Struct, frozen=True):
         """Yield every time between two others at which an allowed period may start or end, in order."""
         spans = (*self.windows, *self.freezes)
         minutes = {minute % _MINUTES for span in spans for minute in (span.start, span.end)}
-        day, last = (at.astimezone(self.zone).date() for at in (after, before))
-        while day <= last:
+        day = after.astimezone(self.zone).date()
+        last_day = before.astimezone(self.zone).date()
+        while day <= last_day:
             midnight = datetime.combine(day, time(), self.zone)
-            local = [midnight + timedelta(minutes=minute) for minute in minutes]
+            local_times = [midnight + timedelta(minutes=minute) for minute in minutes]
             if midnight.utcoffset() != (midnight + _DAY).utcoffset():
                 # The clocks change: an hour occurs twice, or is skipped with anything that starts or ends in it.
-                local += [one.replace(fold=1) for one in local]
-                local += [midnight.astimezone(UTC) + half * timedelta(minutes=30) for half in range(50)]
+                local_times += [local_time.replace(fold=1) for local_time in local_times]
+                local_times += [midnight.astimezone(UTC) + half * timedelta(minutes=30) for half in range(50)]
             tomorrow = (midnight + _DAY).astimezone(UTC)  # its own edges follow in the next step, to keep the order
-            edges = {edge for one in local if (edge := one.astimezone(UTC)) < tomorrow}
-            yield from (edge for edge in sorted(edges) if after < edge < before)
+            edges = {local_time.astimezone(UTC) for local_time in local_times}
+            yield from (edge for edge in sorted(edges) if edge < tomorrow and after < edge < before)
             day += _DAY
 
 
@@ -139,7 +144,7 @@ def parse_zone(name: str) -> tzinfo:
 
 
 def parse_span(text: str) -> Span:
-    """Parse one span. Raises ValueError, which says what is valid."""
+    """Parse one span. Raises ValueError with a description of the valid syntax."""
     words = text.lower().split()
     hours = _HOURS.fullmatch(words[-1]) if words else None
     start, end = _minutes(*hours.groups()) if hours else (0, _MINUTES)
@@ -150,8 +155,10 @@ def parse_span(text: str) -> Span:
 
 
 def _minutes(*digits: str) -> tuple[int, int]:
+    """Return the start and end of a range of hours as minutes of the day. Raises ValueError."""
     hour, minute, end_hour, end_minute = map(int, digits)
-    start, end = hour * 60 + minute, end_hour * 60 + end_minute
+    start = hour * 60 + minute
+    end = end_hour * 60 + end_minute
     if start >= _MINUTES or end > _MINUTES or start == end:
         raise ValueError(
             "has invalid hours: the start must be 00:00 to 23:59, and the end a different time up to 24:00"
@@ -167,13 +174,14 @@ def _parse_days(text: str) -> Days:
         (first, last if dash else first) for first, dash, last in (part.partition("-") for part in text.split(","))
     ]
     names = _WEEKDAYS if text[:3] in _WEEKDAYS else _MONTHS
-    if not all(one in names for ends in ranges for one in ends):
+    if not all(name in names for ends in ranges for name in ends):
         raise ValueError(f"has invalid days or hours: {_REMEDY}")
-    chosen = set[int]()
-    for first, last in ranges:  # which may go on at the beginning, as in `nov-jan`
-        begin, end = names.index(first), names.index(last)
-        chosen.update((begin + step) % len(names) for step in range((end - begin) % len(names) + 1))
-    return lambda day: (day.weekday() if names is _WEEKDAYS else day.month - 1) in chosen
+    selected = set[int]()
+    for first, last in ranges:  # a range may wrap around, as in `nov-jan`
+        begin = names.index(first)
+        end = names.index(last)
+        selected.update((begin + step) % len(names) for step in range((end - begin) % len(names) + 1))
+    return lambda day: (day.weekday() if names is _WEEKDAYS else day.month - 1) in selected
 
 
 def _dates(first: str, last: str) -> Days:

@@ -1,7 +1,7 @@
-"""Causes of failed issuances: who can fix them, and when to retry.
+"""Classifies failed issuances by cause, which decides who can fix them and when to retry.
 
-Grouping by cause turns a thousand failures into one line in the log, and prevents a renewal that waits for somebody to
-edit a DNS record from being retried every minute.
+Grouping by cause turns a thousand failures into one log line. It also prevents a renewal that needs a manual DNS change
+from being retried every minute.
 """
 
 from __future__ import annotations
@@ -19,19 +19,21 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.renewal_plan import RenewalState, life_of, spread
 from acme_manager.domain.sizes import shortened_but_links
 
-_LONGEST = 500  # characters of an error that every node keeps, without its link
+_LONGEST = 500  # of an error that every node stores, not counting its link
 _ABOUT_KEYS = re.compile(r"(?<![^\W_])keys?(?![^\W_])", re.IGNORECASE)  # also in KEY_REUSE_NOT_ALLOWED
 _UNPAUSE = re.compile(r"https://\S+/unpause\b")  # boulder, wfe2/wfe.go: NewOrder
 
-_STEPS = (60.0, 600.0, 6000.0, 86400.0)  # seconds; the last one repeats
-_PARTS = 10  # the longest wait is the remaining lifetime divided by this
-_ASKED_PARTS = 2  # the same if the CA asks for a longer wait
-_BUSY = 900.0  # seconds; the longest wait is never less, since CAs count failures per hour
-_EXPIRED, _LONG = 3600.0, 86400.0  # the same after expiry; a lifetime for which both hold, unlike one of hours
+_STEPS = (60.0, 600.0, 6000.0, 86400.0)  # the last step repeats
+_PARTS = 10  # the longest delay is the remaining lifetime divided by this
+_ASKED_PARTS = 2  # applies instead if the CA asks for a longer delay
+_BUSY = 900.0  # the cap is never lower, because CAs count failures per hour
+# The minimum cap after expiry, and a lifetime that is long enough for both minimums to apply in full.
+_EXPIRED = 3600.0
+_LONG = 86400.0
 
 
 class Cure(enum.StrEnum):
-    """What can make the next attempt succeed."""
+    """The condition under which the next attempt can succeed: time passes, another CA is used, or a person acts."""
 
     TIME = "time"
     ANOTHER_CA = "another_ca"  # or time
@@ -39,11 +41,11 @@ class Cure(enum.StrEnum):
 
 
 class Cause(msgspec.Struct, frozen=True, kw_only=True):
-    """The kind of a failure. `sentence` is the error's text, for people; `retry_after` is the CA's value, in seconds.
+    """The cause of a failed issuance. `sentence` is the error message; `retry_after` is the CA's value, in seconds.
 
-    `counted` is false if it says nothing about the certificate, like unavailable storage: it is retried soon.
-    `elsewhere`: another CA can issue meanwhile. `name` is part of the API, and some names cover failures that need
-    different advice: then `runbook_key` is the runbook entry for this failure.
+    `counted` is False if the failure is unrelated to the certificate, such as unavailable storage; it is retried soon.
+    `allows_fallback` means that another CA can issue meanwhile. `name` is part of the API, and some names cover
+    failures that need different advice: then `runbook_key` is the runbook entry for this failure.
     """
 
     name: str
@@ -55,8 +57,9 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     runbook_key: str = ""
 
 
-REFUSED_KEY = "key"  # there is no certificate for it, or none any more: others know it, or the CA wants new ones
-CAA, CHALLENGE = "caa", "challenge"
+REFUSED_KEY = "key"  # the CA won't certify the key (again): it is compromised, or the CA requires new keys
+CAA = "caa"
+CHALLENGE = "challenge"
 PRIVATE_CA = "private_ca"
 _WRONG_CERTIFICATE = "wrong_certificate"
 _PAUSED = "paused"
@@ -95,16 +98,16 @@ _RUNBOOK_KEY_BY_DNS_CAUSE = {"dnssec": "dnssec", "unavailable": "DNS provider un
 
 def classify(error: errors.AcmeManagerError) -> Cause:
     """Return the cause of an error that an issuance raised."""
-    name, cure = _kind(error)
+    name, recovery = _kind(error)
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
-    elsewhere = cure is Cure.ANOTHER_CA or name in {_PAUSED, _ACCOUNT, PRIVATE_CA, _WRONG_CERTIFICATE}
+    allows_fallback = recovery is Cure.ANOTHER_CA or name in {_PAUSED, _ACCOUNT, PRIVATE_CA, _WRONG_CERTIFICATE}
     return Cause(
         name=name,
-        cure=cure,
+        cure=recovery,
         sentence=str(error),
         retry_after=error.retry_after,
         counted=counted,
-        elsewhere=elsewhere,
+        elsewhere=allows_fallback,
         runbook_key=_specific_runbook_key(error, name),
     )
 
@@ -124,9 +127,9 @@ def _specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> str:
 
 
 def paused_names(problem: errors.Problem | None) -> bool:
-    """Return whether a CA has paused names until somebody follows the link in the problem.
+    """Return True if the CA has paused names until a person opens the link in the problem.
 
-    Let's Encrypt does that after many failed validations in a row, and calls it `rateLimited`.
+    Let's Encrypt does this after many consecutive failed validations, and reports it as `rateLimited`.
     """
     return problem is not None and _UNPAUSE.search(problem.detail) is not None
 
@@ -144,9 +147,9 @@ def _kind(error: errors.AcmeManagerError) -> tuple[str, Cure]:
         case errors.ChallengeFailed():
             return "response", Cure.TIME
         case errors.Unavailable():
-            return (
-                "storage" if isinstance(error, errors.StorageUnavailable | errors.StorageDenied) else "cluster"
-            ), Cure.TIME
+            is_storage_error = isinstance(error, errors.StorageUnavailable | errors.StorageDenied)
+            name = "storage" if is_storage_error else "cluster"
+            return name, Cure.TIME
         case errors.InvalidRequest(where="csr"):
             return REFUSED_KEY, Cure.PERSON
         case errors.Rejected() | errors.RecordTooLarge():
@@ -174,12 +177,12 @@ def _of_refusal(error: errors.IssuanceFailed) -> tuple[str, Cure]:
 
 
 def _of_problem(problem: errors.Problem | None) -> tuple[str, Cure]:
-    """Return the kind of a problem; one with subproblems is as hard to fix as the hardest of them."""
+    """Return the cause and recovery of an ACME problem. With subproblems, the hardest one to fix decides."""
     if problem is None:
         return "rejected", Cure.TIME
     if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _leaves(problem)):
         return REFUSED_KEY, Cure.PERSON
-    kinds = [_BY_PROBLEM.get(one.code, _REJECTED) for one in _leaves(problem)]
+    kinds = [_BY_PROBLEM.get(leaf.code, _REJECTED) for leaf in _leaves(problem)]
     return next((kind for kind in kinds if kind[1] is Cure.PERSON), kinds[0])
 
 
@@ -191,17 +194,23 @@ def is_key_refusal(code: str, detail: str) -> bool:
 def _leaves(problem: errors.Problem) -> Iterator[errors.Problem]:
     if not problem.subproblems:
         yield problem
-    for one in problem.subproblems:
-        yield from _leaves(one)
+    for subproblem in problem.subproblems:
+        yield from _leaves(subproblem)
 
 
 def after_failure(known: RenewalState, certificate: Certificate, cause: Cause, now: datetime) -> RenewalState:
-    """Return what is known after another failed attempt: what was wrong, and when to retry."""
+    """Return the renewal state after another failed attempt, with the error and the time of the next retry."""
     known = known.at(now)
-    failures, life = known.failures + cause.counted, life_of(certificate)
-    left, lifetime = ((life.end - now).total_seconds(), life.length.total_seconds()) if life else (0.0, _LONG)
+    failures = known.failures + 1 if cause.counted else known.failures
+    validity = life_of(certificate)
+    if validity:
+        seconds_left = (validity.end - now).total_seconds()
+        lifetime = validity.length.total_seconds()
+    else:
+        seconds_left = 0.0
+        lifetime = _LONG
     # A failure that is not counted is not about this certificate, so the first step of the back-off is enough.
-    wait = backoff(failures if cause.counted else 1, left, cause.retry_after, certificate.id.key, lifetime)
+    delay = backoff(failures if cause.counted else 1, seconds_left, cause.retry_after, certificate.id.key, lifetime)
     return replace(
         known,
         failures=failures,
@@ -209,27 +218,27 @@ def after_failure(known: RenewalState, certificate: Certificate, cause: Cause, n
         cause=cause.name,
         cure=cause.cure.value,
         runbook_key=cause.runbook_key,
-        retry_at=now + timedelta(seconds=wait),
+        retry_at=now + timedelta(seconds=delay),
         noted_at=now,
         waits_for="",
     )
 
 
 def without_failures(known: RenewalState) -> RenewalState:
-    """Return what is known without any failed attempts, so that the next one can start at once."""
+    """Return the renewal state without failed attempts, so that the next attempt can start immediately."""
     noted_at = known.noted_at if known.ask_at else None
     return replace(known, failures=0, error="", cause="", cure="", runbook_key="", retry_at=None, noted_at=noted_at)
 
 
 def backoff(failures: int, left: float, retry_after: float | None, key: str, lifetime: float = _LONG) -> float:
-    """Return the seconds to wait after the `failures`-th consecutive failure, with `left` seconds until the expiry.
+    """Return the seconds to wait after the `failures`-th consecutive failure, with `seconds_left` until expiry.
 
-    1 min, 10 min, 100 min, then daily, plus up to a fifth so that certificates that failed together are not retried
-    together. The wait is at most a tenth of the remaining lifetime, or of the time since expiry (but see `_BUSY` and
-    `_EXPIRED`). A CA's Retry-After makes it longer, but only up to half of that time: some CAs send a day or more
-    whatever the reason, and the certificate must not expire meanwhile.
+    The steps are 1 min, 10 min, 100 min, then daily, plus up to a fifth, so that certificates that failed together are
+    not retried together. The delay is capped at a tenth of the remaining lifetime, or of the time since expiry (but see
+    `_MIN_BACKOFF_CAP_SECONDS`). A CA's Retry-After lengthens the delay, but only up to half of that time: some CAs send
+    a day or more whatever the reason, and the certificate must not expire meanwhile.
     """
     step = _STEPS[min(failures, len(_STEPS)) - 1] * (1 + 0.2 * spread(f"{failures} {key}"))
-    least = min(_BUSY if left > 0 else _EXPIRED, max(lifetime / 20, _STEPS[0]))
-    asked = min(retry_after or 0.0, max(abs(left) / _ASKED_PARTS, least))
-    return max(min(step, max(abs(left) / _PARTS, least)), asked)
+    min_cap = min(_BUSY if left > 0 else _EXPIRED, max(lifetime / 20, _STEPS[0]))
+    requested_delay = min(retry_after or 0.0, max(abs(left) / _ASKED_PARTS, min_cap))
+    return max(min(step, max(abs(left) / _PARTS, min_cap)), requested_delay)

@@ -1,4 +1,4 @@
-"""A certificate's metadata: the format of its record, how it is requested, and what each field is to people.
+"""Certificate metadata: the record format, the request parameters, and the properties of each field.
 
 The field names and their order are those of the Go original's messages. The same format is used for the API's JSON, the
 metadata that nodes share, and the secret in Vault. Fields with their zero value are omitted.
@@ -23,11 +23,11 @@ from acme_manager.domain.names import Identifier, bare_name, bare_names, parse_i
 from acme_manager.domain.sanitize import csr_as_sent, holds_private_key, without_private_keys
 from acme_manager.domain.sizes import CSR, LABELS, NAMES, NAMES_TEXT, text
 
-# The name of the owner of this server's own certificates belongs to nobody else. Earlier releases gave tokens that
-# name. These go on working, but for them, the server's own certificates don't exist.
+# This owner name is reserved for the server's own certificates. Earlier releases allowed tokens with this name. Such
+# tokens keep working, but can't see the server's own certificates.
 OWNER = "acme-server"
-API = "api.tls"  # the name of the certificate for the API, whatever domains it has
-NOBODY = "0" * 64  # no secret has this hash: whoever acts without a token, and may change the server's own certificates
+API = "api.tls"  # independent of the certificate's domains
+NOBODY = "0" * 64  # matches no secret; marks callers without a token, who may change server certificates
 RESERVED = "is reserved for this server's own certificates: choose a different name"
 
 
@@ -38,11 +38,11 @@ def name_for(host: str) -> str:
 
 def is_own(certificate: Certificate) -> bool:
     """Return whether a certificate is one of this server's own."""
-    named = certificate.name in {API, name_for(certificate.domain)}
-    return certificate.owner == OWNER and named and not certificate.acme_account
+    has_reserved_name = certificate.name in {API, name_for(certificate.domain)}
+    return certificate.owner == OWNER and has_reserved_name and not certificate.acme_account
 
 
-_FREE_TEXTS = ("csr", "labels", "profile", "key_type")  # in which the first release accepted anything
+_FREE_TEXTS = ("csr", "labels", "profile", "key_type")  # the first release accepted any text in these
 _COMMON = frozenset(
     (
         "issuer",
@@ -73,7 +73,7 @@ class CertificateId(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_key(cls, key: str) -> CertificateId:
-        """Return the ID with that key."""
+        """Parse a certificate key into an ID."""
         owner, _, rest = key.partition("/")
         issuer, slash, domain = rest.partition("/")
         return cls(owner, issuer, domain) if slash else cls(owner, name=rest)
@@ -87,20 +87,20 @@ def _key(named: CertificateId | Certificate) -> str:
 
 
 QuotedText: TypeAlias = Annotated[msgspec.Raw, msgspec.Meta(extra_json_schema={"type": "string"})] | msgspec.UnsetType
-"""A text in JSON, which can be a part of the record that it was read from; UNSET if it is empty."""
+"""A JSON-encoded string that can share memory with the record that it was read from; UNSET if empty."""
 
 
 def quoted(text: str) -> QuotedText:
-    """Return a text for `Certificate.quoted_csr`."""
+    """Encode a text as JSON for `Certificate.quoted_csr`."""
     return msgspec.Raw(msgspec.json.encode(text.encode(errors="replace").decode())) if text else msgspec.UNSET
 
 
 class Certificate(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, rename={"quoted_csr": "csr"}
 ):
-    """The public facts about a certificate. Times are in Go's text format (times.py), `*_at` are Unix milliseconds.
+    """The public metadata of a certificate. Times are in Go's text format (times.py); `*_at` are Unix milliseconds.
 
-    Its CSR is most of a record. It stays in the text of the shared map, so that it is in memory once.
+    The CSR makes up most of a record. It references the shared map's encoded text, so that it is in memory only once.
     """
 
     domain: str = ""
@@ -125,15 +125,15 @@ class Certificate(
     deleted_at: int = 0
     renewal_count: int = 0
     name: str = ""
-    issued_at: int = 0  # when it was issued, by our clock; 0 in records of the Go original
-    issued_by: str = ""  # the issuer that issued it, if not `issuer`: a fallback, or the one that it was moved to
-    acme_account: str = ""  # of the ACME client that ordered it here, and renews it; empty: we renew it
+    issued_at: int = 0  # by the server's clock; 0 in records of the Go original
+    issued_by: str = ""  # the actual issuer, if not `issuer`: a fallback, or the target of a move
+    acme_account: str = ""  # of the ACME client that ordered and renews it; empty: the server renews it
     acme_order: str = ""  # that client's order
-    acme_client: str = ""  # the program: `Caddy/2.6.2`
-    moved_to: str = ""  # the issuer that renews it, in the place of `issuer`; empty if that does
-    acme_replaces: str = ""  # the serial number of what its ACME client has replaced by it; empty if it has not said so
-    revoked_at: int = 0  # when it was revoked although it is still here, since others may have its private key
-    others: str = ""  # what else exists because of it: `serial:issued:expires[:replaced],…`, see issued.py
+    acme_client: str = ""  # that client's program, such as `Caddy/2.6.2`
+    moved_to: str = ""  # the issuer for renewals; empty: `issuer`
+    acme_replaces: str = ""  # the serial number that the ACME client declared as replaced; empty if none
+    revoked_at: int = 0  # when it was revoked without being deleted, because its key may be compromised
+    others: str = ""  # other certificates issued for this record: `serial:issued:expires[:replaced],…` (issued.py)
     leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty in records of earlier releases
     acme_not_after: int = 0  # the expiry that its ACME client has requested, which `days` approximates; 0: none
     reuse_key: bool = False  # renewals keep the key that the server generated
@@ -143,45 +143,45 @@ class Certificate(
 
     @property
     def id(self) -> CertificateId:
-        """The identity under which it is stored."""
+        """The identity under which the certificate is stored."""
         return CertificateId(self.owner, self.issuer, self.domain, self.name)
 
     @property
     def key(self) -> str:
-        """The key of its identity."""
+        """The same as `id.key`."""
         return _key(self)
 
     @property
     def csr(self) -> str:
-        """The CSR that its host sent: a PEM file in base64. Empty if the server created the key."""
+        """The CSR that the host sent, as base64-encoded PEM. Empty if the server created the key."""
         return "" if self.quoted_csr is msgspec.UNSET else msgspec.json.decode(self.quoted_csr, type=str)
 
     @property
     def actual_issuer(self) -> str:
-        """The issuer that issued it: the one in its identity, or a fallback."""
+        """The issuer that signed the certificate: `issuer`, or a fallback."""
         return self.issued_by or self.issuer
 
     @property
     def next_issuer(self) -> str:
-        """The issuer that renews it: the one in its identity, unless it was moved to another."""
+        """The issuer for the next renewal: `issuer`, unless the certificate was moved."""
         return self.moved_to or self.issuer
 
     def moved(self, to: str) -> Certificate:
-        """Return it as renewed by that issuer. Its identity stays, so that agents and links find it."""
+        """Return a copy that this issuer renews. The identity is unchanged, so that agents and links keep working."""
         return replace(self, moved_to="" if to == self.issuer else to)
 
     @property
     def version(self) -> str:
-        """What changes with every change of the certificate or its settings."""
+        """A value that changes with every change of the certificate or its settings."""
         return str(self.updated_at)
 
     @property
     def identifiers(self) -> tuple[Identifier, ...]:
-        """All names in it, the main one first. Raises InvalidRequest if a foreign record has an invalid one."""
+        """All names, the primary name first. Raises InvalidRequest if another program has stored an invalid name."""
         return _identifiers(self.domain, self.san)
 
 
-@functools.lru_cache(maxsize=64)  # a request asks for them several times, and there may be many
+@functools.lru_cache(maxsize=64)  # a request needs the identifiers several times, and there may be many
 def _identifiers(domain: str, san: str) -> tuple[Identifier, ...]:
     return tuple(dict.fromkeys((parse_identifier(domain), *parse_san(san))))
 
@@ -226,26 +226,26 @@ class CertificateParams:
 
 
 class Change(enum.Enum):
-    """What a change of a field takes."""
+    """The effect of changing a certificate field."""
 
-    REQUEST = enum.auto()  # a request of its own: the field says which certificate it is
-    ORDER = enum.auto()  # another certificate
-    MEANING = enum.auto()  # the same if it means something else: there are several spellings, or a value if it is empty
-    EDIT = enum.auto()  # nothing more
-    NOBODY = enum.auto()  # people can't change it: the CA or this server says what it is
+    REQUEST = enum.auto()  # needs a separate request: the field identifies the certificate
+    ORDER = enum.auto()  # needs a new certificate
+    MEANING = enum.auto()  # like REISSUE, unless only the spelling or an implied default differs
+    EDIT = enum.auto()
+    NOBODY = enum.auto()  # set by the CA or this server
 
 
 class Use(enum.Flag):
-    """Where a field is, beside the certificate's own page."""
+    """The places where a certificate field is used, other than the certificate's own page."""
 
-    COLUMN = enum.auto()  # of the table of all certificates, which can be sorted by it
-    SEARCH = enum.auto()  # on pages
+    COLUMN = enum.auto()  # a sortable column of the certificate table
+    SEARCH = enum.auto()  # the search of the web UI
     API_SORT = enum.auto()  # the API's list
     API_SEARCH = enum.auto()
 
 
 class Field(msgspec.Struct, frozen=True):
-    """A field as people know it. Pages have a place for it, or show it below the others: then it needs a `help`."""
+    """The description of a certificate field. A field without a fixed position on pages needs a `help` text."""
 
     name: str
     label: str
@@ -274,7 +274,7 @@ FIELDS = (
     Field("issued_by", "Issued by", Change.NOBODY, Use.SEARCH),
     Field("expires", "Expires", Change.NOBODY, Use.COLUMN | Use.API_SORT),
     Field("renewal_date", "Renewal date", Change.NOBODY, Use.COLUMN | Use.API_SORT),
-    Field("serial", "Serial", Change.NOBODY, _EVERYWHERE),  # searches correct typos by the words in those before it
+    Field("serial", "Serial", Change.NOBODY, _EVERYWHERE),  # searches correct typos with the words of the fields above
     Field("updated_at", "Changed", Change.NOBODY, Use.COLUMN | Use.API_SORT),
     Field("renewal_count", "Renewals", Change.NOBODY, Use.COLUMN | Use.API_SORT),
     Field("encryption", "Encryption", Change.NOBODY, Use.COLUMN),
@@ -283,19 +283,19 @@ FIELDS = (
     Field("acme_client", "ACME client", Change.NOBODY, Use.COLUMN | Use.SEARCH),
     Field("acme_account", "ACME account", Change.NOBODY, Use.SEARCH),
 )
-"""What the API, pages, the audit log and the agent do with each field follows from here."""
+"""Defines how the API, the web UI, the audit log and the agent treat each field."""
 
 
 def used_in(use: Use) -> Sequence[str]:
-    """Return the fields that are there."""
-    return tuple(one.name for one in FIELDS if use in one.use)
+    """Return the names of the certificate fields that have this usage."""
+    return tuple(field.name for field in FIELDS if use in field.use)
 
 
-FURTHER = tuple(one for one in FIELDS if one.help)
-"""The fields that have no place of their own on pages."""
-MADE_OF = tuple(one.name for one in FIELDS if one.change is Change.ORDER)
-EDITED = tuple(one.name for one in FIELDS if one.change is Change.EDIT)
-ASKED_FOR = tuple(one.name for one in FIELDS if one.change is not Change.NOBODY and one.name != "csr")
+FURTHER = tuple(field for field in FIELDS if field.help)
+"""The fields without a fixed position on pages, which are shown below the others."""
+MADE_OF = tuple(field.name for field in FIELDS if field.change is Change.ORDER)
+EDITED = tuple(field.name for field in FIELDS if field.change is Change.EDIT)
+ASKED_FOR = tuple(field.name for field in FIELDS if field.change is not Change.NOBODY and field.name != "csr")
 """The settings of a certificate that requests choose."""
 AGENT_SETTINGS = tuple(name for name in ASKED_FOR if name != "reuse_key")
 """The settings that an agent's configuration controls. An agent keeps its own keys by `key_renewal`."""
@@ -304,9 +304,10 @@ AGENT_EDITS = tuple(name for name in EDITED if name in AGENT_SETTINGS)
 
 @attrs.frozen(kw_only=True)
 class StoredCertificate:
-    """The secret in storage. `private_key` is set only if the server created the key.
+    """A certificate's secret in storage. `private_key` is set only if the server created the key.
 
-    `issued` are the certificates that exist beside it, as JSON (issued.py). Only storage has it.
+    `issued` has the other certificates that were issued for this record, as JSON (issued.py). It exists only in
+    storage.
     """
 
     certificate: Certificate
@@ -334,8 +335,8 @@ def certificate_from_json(record: Mapping[str, Any]) -> Certificate:
 
     Records may come from other programs and versions: unknown fields are ignored, missing ones are zero.
     """
-    known = without_pasted_keys(record)
-    given = {name: (kind, value) for name, kind in _KINDS.items() if (value := known.get(name)) is not None}
+    sanitized = without_pasted_keys(record)
+    given = {name: (kind, sanitized[name]) for name, kind in _KINDS.items() if sanitized.get(name) is not None}
     try:
         values: dict[str, Any] = {
             name: intern(str(value)) if name in _COMMON else kind(value) for name, (kind, value) in given.items()
@@ -346,23 +347,23 @@ def certificate_from_json(record: Mapping[str, Any]) -> Certificate:
 
 
 def certificate_from_text(text: bytes, *, clean: bool = False) -> tuple[Certificate, bool]:
-    """Parse a metadata record in JSON, and return whether it had private keys in it. Raises ValueError.
+    """Parse a JSON metadata record, and also return whether it contained private keys. Raises ValueError.
 
-    `clean`: it is known to have none, since somebody has looked before.
+    `known_clean` skips the search for private keys, for a record that was checked before.
 
-    The result is that of `certificate_from_json`, which is only needed for what another program wrote: it is slower.
+    The result equals that of the slower `certificate_from_json`, which is only needed for records of other programs.
     """
     try:
         certificate = _decoder.decode(text)
         # We omit an empty CSR, and write others without escapes: otherwise equal certificates would differ.
-        as_is = certificate.quoted_csr == quoted(certificate.csr)
+        is_canonical = certificate.quoted_csr == quoted(certificate.csr)
     except ValueError:
         record = json_object(text)
     else:
-        if as_is and (clean or not any(holds_private_key(getattr(certificate, name)) for name in _FREE_TEXTS)):
+        if is_canonical and (clean or not any(holds_private_key(getattr(certificate, name)) for name in _FREE_TEXTS)):
             for name in _COMMON:
-                if common := getattr(certificate, name):
-                    force_setattr(certificate, name, intern(common))
+                if value := getattr(certificate, name):
+                    force_setattr(certificate, name, intern(value))
             return certificate, False
         record = certificate_to_json(certificate)
     return certificate_from_json(record), without_pasted_keys(record) is not record
@@ -370,16 +371,22 @@ def certificate_from_text(text: bytes, *, clean: bool = False) -> tuple[Certific
 
 def json_object(text: bytes) -> dict[str, Any]:
     """Parse a JSON object as tolerantly as Python does. Raises ValueError."""
-    if not isinstance(record := json.loads(text), dict):
+    record = json.loads(text)
+    if not isinstance(record, dict):
         raise ValueError("not a JSON object")
     return record
 
 
 def without_pasted_keys(record: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return a record without the private keys that somebody pasted into its texts: the same object if it has none."""
-    texts = {name: text for name in _FREE_TEXTS if isinstance(text := record.get(name), str) and text}
-    cut = {name: rest for name, text in texts.items() if (rest := without_private_keys(text)) is not text}
-    return {**record, **cut} if cut else record
+    """Return the record without private keys that were pasted into text fields; the same object if it has none."""
+    stripped_fields = {}
+    for name in _FREE_TEXTS:
+        value = record.get(name)
+        if isinstance(value, str) and value:
+            stripped = without_private_keys(value)
+            if stripped is not value:
+                stripped_fields[name] = stripped
+    return {**record, **stripped_fields} if stripped_fields else record
 
 
 def stored_to_json(stored: StoredCertificate) -> dict[str, Any]:
@@ -403,7 +410,7 @@ _SECRET = _KINDS.keys() | {field.name for field in attrs.fields(StoredCertificat
 
 
 def foreign_fields(record: Mapping[str, Any]) -> list[str]:
-    """Return the fields of a secret that somebody else has added, such as a host that stores its private key there."""
+    """Return the fields that another program has added to a secret, such as a host that stores its key there."""
     return sorted(set(record) - _SECRET)
 
 
@@ -411,22 +418,22 @@ _BITS = 128
 
 
 def weight(certificate: Certificate) -> int:
-    """Return what a certificate adds to the digest: a hash of its identity, its fingerprint and its `updated_at`.
+    """Return a certificate's term in the digest sum: a hash of its identity, fingerprint and `updated_at`.
 
     The sum does not depend on the order, and a changed certificate costs one hash, however many others there are.
     """
-    facts = "\0".join((certificate.id.key, certificate.fingerprint, str(certificate.updated_at)))
-    return int.from_bytes(hashlib.sha256(facts.encode(errors="replace")).digest()[: _BITS // 8], "big")
+    hashed_text = "\0".join((certificate.id.key, certificate.fingerprint, str(certificate.updated_at)))
+    return int.from_bytes(hashlib.sha256(hashed_text.encode(errors="replace")).digest()[: _BITS // 8], "big")
 
 
 def digest_text(total: int) -> str:
-    """Return the digest of certificates whose weights add up to `total`."""
+    """Return the digest of certificates whose terms add up to `total`."""
     return f"{total % 2**_BITS:0{_BITS // 4}x}"
 
 
 def digest_of(certificates: Iterable[Certificate]) -> str:
     """Return the digest of these certificates, as server and agent compute it.
 
-    So an agent can say what it has seen, and learn when that is out of date.
+    An agent sends the digest of its certificates to learn when they are out of date.
     """
     return digest_text(sum(map(weight, certificates)))

@@ -1,4 +1,4 @@
-"""The certificates of a chain: described for people, and as the files that programs download."""
+"""Describes the certificates of a chain for display, and builds the PEM and PKCS#12 files for download."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from acme_manager.domain.pem_files import ODD_EXTENSIONS
 from acme_manager.domain.tlsa import record_to_publish
 from acme_manager.errors import InvalidRequest
 
-# Of PBKDF2: make guessing a password expensive; 20 ms. But the MAC of a file also tells a right guess, and the library
-# gives that 2,048 rounds, whatever it is asked for: only a long password protects a file.
+# PBKDF2 makes guessing a password expensive (20 ms). But a file's MAC also confirms a correct guess, and the library
+# always uses 2,048 rounds for the MAC. So only a long password protects a file.
 _ROUNDS = 100_000
-_LONGEST_PASSWORD = 256  # characters
-_PUBLIC = re.compile(r"2\.23\.140\.1\.[12]\b")  # policies for servers of the CA/Browser Forum, which browsers trust
+_LONGEST_PASSWORD = 256
+_PUBLIC = re.compile(r"2\.23\.140\.1\.[12]\b")  # server policies of the CA/Browser Forum
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
-    """One certificate of a chain. Distinguished names are as in RFC 4514, IDs and serials are plain lower-case hex.
+    """One certificate of a chain. Distinguished names are as in RFC 4514; IDs and serials are lower-case hex.
 
-    `key` is like `ECDSA-256`, `signature` like `ECDSA with SHA384`, `usages` (extended key usage, RFC 5280 section
-    4.2.1.12) like `server auth`; `timestamps` is the number of SCTs in it (RFC 6962). If it is `unlogged`, browsers
-    refuse it: it is that of a public CA, and has none.
+    Examples: `key` is `ECDSA-256`, `signature` is `ECDSA with SHA384`, and `usages` (extended key usage, RFC 5280
+    section 4.2.1.12) has `server auth`. `timestamps` is the number of embedded SCTs (RFC 6962). `unlogged` marks a
+    certificate of a public CA without SCTs, which browsers reject.
     """
 
     subject: str
@@ -63,21 +63,22 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 def describe_chain(pem: str) -> Sequence[Link]:
     """Parse all certificates in a PEM text, in their order. Raises ValueError."""
     try:
-        return [_link(one) for one in x509.load_pem_x509_certificates(pem.encode())]
+        return [_link(certificate) for certificate in x509.load_pem_x509_certificates(pem.encode())]
     except (UnsupportedAlgorithm, TypeError, *ODD_EXTENSIONS) as error:
         raise ValueError(f"the certificate can't be read: {error}") from error
 
 
 def _link(one: x509.Certificate) -> Link:
     constraints = extension_of(one, x509.BasicConstraints)
-    subject, authority = extension_of(one, x509.SubjectKeyIdentifier), extension_of(one, x509.AuthorityKeyIdentifier)
-    places = defaultdict[x509.ObjectIdentifier, list[x509.GeneralName]](list)
+    subject_key_id = extension_of(one, x509.SubjectKeyIdentifier)
+    authority_key_id = extension_of(one, x509.AuthorityKeyIdentifier)
+    access_locations = defaultdict[x509.ObjectIdentifier, list[x509.GeneralName]](list)
     for access in extension_of(one, x509.AuthorityInformationAccess) or ():
-        places[access.access_method].append(access.access_location)
-    points = [point.full_name or () for point in extension_of(one, x509.CRLDistributionPoints) or ()]
+        access_locations[access.access_method].append(access.access_location)
+    distribution_points = [point.full_name or () for point in extension_of(one, x509.CRLDistributionPoints) or ()]
     timestamps = len(extension_of(one, x509.PrecertificateSignedCertificateTimestamps) or ())
-    policies = (it.policy_identifier.dotted_string for it in extension_of(one, x509.CertificatePolicies) or ())
-    ca = constraints is not None and constraints.ca
+    policies = (policy.policy_identifier.dotted_string for policy in extension_of(one, x509.CertificatePolicies) or ())
+    is_ca = constraints is not None and constraints.ca
     return Link(
         subject=one.subject.rfc4514_string(),
         issuer=one.issuer.rfc4514_string(),
@@ -89,17 +90,17 @@ def _link(one: x509.Certificate) -> Link:
         signature=_name_of(one.signature_algorithm_oid, SignatureAlgorithmOID),
         fingerprint=one.fingerprint(hashes.SHA256()).hex(),
         tlsa=str(record_to_publish(one)),
-        ca=ca,
-        key_id=subject.digest.hex() if subject else "",
-        issuer_key_id=(authority.key_identifier or b"").hex() if authority else "",
+        ca=is_ca,
+        key_id=subject_key_id.digest.hex() if subject_key_id else "",
+        issuer_key_id=(authority_key_id.key_identifier or b"").hex() if authority_key_id else "",
         usages=tuple(
             _name_of(usage, ExtendedKeyUsageOID).lower() for usage in extension_of(one, x509.ExtendedKeyUsage) or ()
         ),
-        crl_urls=tuple(_urls(name for names in points for name in names)),
-        ocsp_urls=tuple(_urls(places[AuthorityInformationAccessOID.OCSP])),
-        issuer_urls=tuple(_urls(places[AuthorityInformationAccessOID.CA_ISSUERS])),
+        crl_urls=tuple(_urls(name for names in distribution_points for name in names)),
+        ocsp_urls=tuple(_urls(access_locations[AuthorityInformationAccessOID.OCSP])),
+        issuer_urls=tuple(_urls(access_locations[AuthorityInformationAccessOID.CA_ISSUERS])),
         timestamps=timestamps,
-        unlogged=not (ca or timestamps) and any(map(_PUBLIC.match, policies)),
+        unlogged=not (is_ca or timestamps) and any(map(_PUBLIC.match, policies)),
     )
 
 
@@ -113,8 +114,8 @@ def _text(name: x509.GeneralName) -> str:
 
 def _name_of(oid: x509.ObjectIdentifier, names: type) -> str:
     """Return the library's name for an OID, with spaces; if it has none, the dotted numbers."""
-    known = next((name for name, value in vars(names).items() if value == oid), oid.dotted_string)
-    return known.replace("_WITH_", " with ").replace("_", " ")
+    constant_name = next((name for name, value in vars(names).items() if value == oid), oid.dotted_string)
+    return constant_name.replace("_WITH_", " with ").replace("_", " ")
 
 
 @attrs.frozen(kw_only=True)
@@ -127,14 +128,14 @@ class Parts:
 
     @classmethod
     def of(cls, stored: StoredCertificate) -> Parts:
-        """Return the parts of a stored certificate; the key is included only if the server created it."""
+        """Return the PEM texts of a stored certificate. The key is included only if the server created it."""
         return cls(certificate=stored.cert, chain=stored.ca_issuer, key=stored.private_key)
 
     @property
     def fullchain(self) -> str:
         """Leaf and chain, each certificate once. Raises ValueError."""
         unique = dict.fromkeys(x509.load_pem_x509_certificates(f"{self.certificate}\n{self.chain}".encode()))
-        return "".join(one.public_bytes(Encoding.PEM).decode() for one in unique)
+        return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in unique)
 
     @property
     def combined(self) -> str:
@@ -153,9 +154,9 @@ class Parts:
 def pkcs12(parts: Parts, alias: str, password: str, *, old: bool = False) -> bytes:
     """Return a PKCS#12 file in the format of OpenSSL 3 and Java 17: PBES2 with AES-256, and a MAC with SHA-256.
 
-    With `old`, it is one that everything can read: 3DES and SHA-1. Windows Server 2016 calls the password of others
-    wrong. `alias` is the entry's name. Without a password, nothing is encrypted. Raises ValueError if a part can't be
-    read.
+    With `legacy`, the file uses 3DES and SHA-1, which every program can read. Windows Server 2016 reports a wrong
+    password for the modern format. `alias` is the entry's name. Without a password, nothing is encrypted. Raises
+    ValueError if a part of the bundle can't be read.
     """
     leaf, *chain = x509.load_pem_x509_certificates(parts.fullchain.encode())
     cipher, digest = (
@@ -169,9 +170,9 @@ def pkcs12(parts: Parts, alias: str, password: str, *, old: bool = False) -> byt
 
 
 def pkcs12_of(stored: StoredCertificate, password: str, *, old: bool = False) -> bytes:
-    """Return the PKCS#12 file of a certificate whose key the server created; `old` is as for `pkcs12`.
+    """Return the PKCS#12 file of a certificate whose key the server created. `legacy` is as for `build_pkcs12`.
 
-    Raises InvalidRequest if the key is on its host, or if the password is empty or too long.
+    Raises InvalidRequest if the key is on the host, or if the password is empty or too long.
     """
     if not stored.private_key:
         raise InvalidRequest(
@@ -194,9 +195,11 @@ def file_name(certificate: Certificate, extension: str) -> str:
 
     It is safe for file systems and shells.
     """
-    kept = "LMN"  # letters of any script, marks on them, and digits
+    allowed_categories = "LMN"  # letters of any script, marks on them, and digits
     title = normalize("NFC", _title(certificate))
-    safe = (one if one in "._-" or category(one)[0] in kept else "_" for one in title)
+    safe = (
+        character if character in "._-" or category(character)[0] in allowed_categories else "_" for character in title
+    )
     return "".join(safe).lstrip(".") + extension
 
 

@@ -1,8 +1,8 @@
-"""The choice of versions of a secret that can be removed, with the reasons.
+"""Decides which versions of a certificate's secret can be removed, and gives the reasons.
 
-A version that a newer one has replaced is destroyed once it has expired. Shortly before that, it is revoked, and then
-destroyed in the next run, so that nobody with a stolen old key has a valid certificate for it. Certificates in use are
-left alone, deleted versions are never restored to read them, and foreign data is not touched.
+A superseded version is destroyed once it has expired. Shortly before that, it is revoked and then destroyed in the next
+run, so that a stolen old key has no valid certificate. Certificates in use are kept, deleted versions are never
+restored to read them, and data of other programs is not touched.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from msgspec.structs import replace
 LONGEST_LIFE = timedelta(days=398)
 """The maximum lifetime for public CAs since September 2020 (CA/Browser Forum Baseline Requirements, section 6.3.2)."""
 
-_LAST_PART = 4  # the window is at most the lifetime divided by this: old certificates should stay valid for a while
+_LAST_PART = 4  # caps the revocation window: old certificates should stay valid for a while
 
 
 class CleanupAction(enum.StrEnum):
-    """What happens to a version, or to a whole secret."""
+    """The action for a version, or for a whole secret."""
 
     KEEP = "keep"
     REVOKE = "revoke"
@@ -32,20 +32,23 @@ class CleanupAction(enum.StrEnum):
 
 
 class Content(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of a version of ours. Times are aware; all but `issuer` and `renewal` are the certificate's own."""
+    """The certificate in a secret version.
+
+    Times are aware. All but `issuer` and `renewal` come from the certificate.
+    """
 
     serial: str
     fingerprint: str = ""  # in our records and reports
-    issuer: str  # who can revoke it
+    issuer: str  # the issuer that can revoke the certificate
     not_before: datetime
     not_after: datetime
-    renewal: datetime | None  # when it was due for renewal; None if we don't know that
-    client: bool = False  # whether an ACME client has its key
-    replaces: str = ""  # the serial number of what that client has replaced by it
+    renewal: datetime | None  # when the renewal was due; None if unknown
+    client: bool = False  # whether an ACME client has the key
+    replaces: str = ""  # the serial number that the client declared as replaced
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
-    """One version of a secret. Without `content`, it can't be read, or is not ours for the reason in `foreign`."""
+    """One version of a secret. Without `content`, it is unreadable, or another program wrote it (see `foreign`)."""
 
     number: int
     created: datetime
@@ -64,7 +67,7 @@ class CleanupRules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """What to do with a version, and why; version 0 is the whole secret."""
+    """The action for a version, with the reason. Version 0 is the whole secret."""
 
     action: CleanupAction
     version: int
@@ -82,16 +85,16 @@ def judge(
 ) -> list[Decision]:
     """Return a decision for each version that is not destroyed yet, oldest first, or one for the whole secret.
 
-    `history` is oldest first. `revoked` are the serials that earlier runs have revoked, `served` those that are in use
-    although the newest version of this secret has a different one.
+    `history` is oldest first. `revoked_serials` were revoked by earlier runs. `served_serials` are in use although the
+    newest version of this secret has another certificate.
     """
-    stranger = next((version for version in history if version.foreign), None)
-    if stranger is not None:
+    foreign_version = next((version for version in history if version.foreign), None)
+    if foreign_version is not None:
         return [
             Decision(
                 CleanupAction.SKIP,
                 0,
-                f"contains data that ACME Manager did not write: version {stranger.number} {stranger.foreign}",
+                f"contains data that ACME Manager did not write: version {foreign_version.number} {foreign_version.foreign}",
             )
         ]
     present = [version for version in history if not version.destroyed]
@@ -118,9 +121,11 @@ def judge(
 
 
 def kept_by_clients(contents: Iterable[Content]) -> AbstractSet[str]:
-    """Return the serial numbers that ACME clients may still use: those that none has said to have replaced."""
-    known = tuple(contents)
-    return {one.serial for one in known if one.client} - {one.replaces for one in known}
+    """Return the serial numbers that ACME clients may still use, because no client has declared them replaced."""
+    certificates = tuple(contents)
+    return {certificate.serial for certificate in certificates if certificate.client} - {
+        certificate.replaces for certificate in certificates
+    }
 
 
 def live_version(history: Sequence[Version]) -> Version | None:
@@ -131,11 +136,11 @@ def live_version(history: Sequence[Version]) -> Version | None:
 
 def _unread(version: Version, bound: timedelta, now: datetime) -> Decision:
     """Decide about a deleted version, of which only the creation time is known."""
-    until = version.created + bound
-    if until > now:
+    assumed_expiry = version.created + bound
+    if assumed_expiry > now:
         return _keep(
             version,
-            f"deleted, so its expiry date can't be read; the certificate is assumed to be valid until {_text(until)}",
+            f"deleted, so its expiry date can't be read; the certificate is assumed to be valid until {_text(assumed_expiry)}",
         )
     return Decision(
         CleanupAction.DESTROY,
@@ -145,8 +150,13 @@ def _unread(version: Version, bound: timedelta, now: datetime) -> Decision:
 
 
 def _bound(versions: Sequence[Version]) -> timedelta:
-    """Return how long a certificate of this secret may live: LONGEST_LIFE, or more if a readable version does."""
-    return max([LONGEST_LIFE, *(one.content.not_after - one.content.not_before for one in versions if one.content)])
+    """Return the longest lifetime to assume: MAX_PUBLIC_LIFETIME, or more if a readable version lives longer."""
+    return max(
+        [
+            LONGEST_LIFE,
+            *(version.content.not_after - version.content.not_before for version in versions if version.content),
+        ]
+    )
 
 
 def _live(version: Version, rules: CleanupRules, now: datetime, revoked: AbstractSet[str]) -> Decision:
@@ -173,16 +183,16 @@ def _replaced(
         return _keep(version, "its certificate is in use, or is being revoked with another version")
     if content.serial in revoked:
         return Decision(CleanupAction.DESTROY, version.number, "revoked in an earlier run")
-    life = content.not_after - content.not_before
-    begin = content.not_after - min(rules.window, life / _LAST_PART)
-    if begin > now:
-        return _keep(version, f"valid until {_text(content.not_after)}; to be revoked after {_text(begin)}")
+    lifetime = content.not_after - content.not_before
+    revoke_at = content.not_after - min(rules.window, lifetime / _LAST_PART)
+    if revoke_at > now:
+        return _keep(version, f"valid until {_text(content.not_after)}; to be revoked after {_text(revoke_at)}")
     if content.issuer not in rules.issuers:
-        why = (
+        reason = (
             f"can't be revoked, because the issuer '{content.issuer}' is not configured; it is removed when it "
             "expires, on "
         )
-        return Decision(CleanupAction.SKIP, version.number, why + _text(content.not_after))
+        return Decision(CleanupAction.SKIP, version.number, reason + _text(content.not_after))
     return Decision(
         CleanupAction.REVOKE, version.number, f"expires on {_text(content.not_after)}, and is no longer needed"
     )

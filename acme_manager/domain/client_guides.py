@@ -29,7 +29,7 @@ class ClientGuide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         values = {"DIRECTORY": directory, "KID": kid, "HMAC_KEY": hmac_key, _EXAMPLE_NAME: name}
 
         def fill(text: str, percent: str = "%") -> str:
-            return _PLACEHOLDER.sub(lambda found: values[found[0]].replace("%", percent), text)
+            return _PLACEHOLDER.sub(lambda match: values[match[0]].replace("%", percent), text)
 
         steps = []
         for step in self.steps:

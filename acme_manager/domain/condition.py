@@ -1,4 +1,4 @@
-"""The condition of a certificate: a code, a sentence for people, what helps, and the facts that it is based on.
+"""The condition of a certificate: a code, a message, a remedy, and the inputs from which they are computed.
 
 The rules are in condition_rules.py.
 """
@@ -18,17 +18,17 @@ from acme_manager.domain.host_report import HostUse
 from acme_manager.domain.renewal_plan import NOTHING_KNOWN, Life, RenewalPlan, RenewalState, client_late
 from acme_manager.domain.runbook import link_to
 
-# For what takes time: an order, and hosts that check only now and then; see ConditionFacts.grace.
+# Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
 _GRACE = timedelta(hours=1)
 SHOWN_FOR = timedelta(days=3)  # how long a failed request is shown
 STALE = timedelta(hours=1)
-"""An attempt that has run this long is over, whatever its record says: its node has died."""
+"""An attempt that has run this long counts as ended, whatever its record says: its node has died."""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
-    """An attempt, or a removal by hand. `outcome` is written by services/activity/attempts.py.
+    """An issuance attempt, or a manual removal from storage. services/activity/attempts.py writes `outcome`.
 
-    `steps` are names and times, oldest first.
+    `steps` has the name and time of each step, oldest first.
     """
 
     outcome: str
@@ -41,23 +41,25 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     runbook_key: str = ""  # of the advice for a failure; empty: the same as `cause`
     problem: str = ""  # the CA's error message
     steps: tuple[tuple[str, datetime], ...] = ()
-    request: Certificate | None = None  # what was requested, as long as no certificate shows it
+    request: Certificate | None = None  # the requested settings, until a certificate has them
 
     @property
     def running(self) -> bool:
-        """Whether it has no result yet: it is in progress, or its node has died."""
+        """Whether the attempt has no result yet: it is in progress, or its node has died."""
         return self.outcome == "running"
 
     def goes_on(self, now: datetime) -> bool:
-        """Return whether it is in progress. One that has run for too long was cut off."""
+        """Return True if the attempt is running and has not exceeded MAX_ATTEMPT_DURATION."""
         return self.running and now < self.began + STALE
 
     @property
     def failed_at(self) -> datetime | None:
-        """When it failed, or will count as failed if it has not ended by then; None if it succeeded."""
+        """When the attempt failed, or will count as failed if it is still running then; None if it succeeded."""
         if self.running:
             return self.began + STALE
-        return (self.ended or self.began) if self.outcome in {"failed", "interrupted", "removed"} else None
+        if self.outcome in {"failed", "interrupted", "removed"}:
+            return self.ended or self.began
+        return None
 
 
 _ATTEMPT_TEXTS = ("reason", "issuer", "error", "cause", "runbook_key", "problem")
@@ -83,54 +85,54 @@ def _instant(text: str) -> datetime:
 
 
 class Code(enum.StrEnum):
-    """What is going on, most urgent first."""
+    """The machine-readable condition of a certificate, most urgent first."""
 
     EXPIRED = "expired"
-    REVOKED = "revoked"  # by whoever has its private key, or because of that
-    FAILING = "failing"  # its renewal fails
+    REVOKED = "revoked"  # by a holder of the private key, or because the key is compromised
+    FAILING = "failing"  # the renewal fails
     LATE = "late"  # past its renewal window, for no known reason
-    KEY_DISCLOSED = "key_disclosed"  # others may have seen its private key
+    KEY_DISCLOSED = "key_disclosed"  # the private key may have been exposed
     NO_ISSUER = "no_issuer"
-    NOT_SERVED = "not_served"  # as HostUse has it, like the next two
+    NOT_SERVED = "not_served"  # this and the next two codes mirror the hosts' deployment status
     OLD_SERVED = "old_served"
     NOT_INSTALLED = "not_installed"
-    REQUEST_FAILED = "request_failed"  # a request for it, or to edit it, has failed
-    REMOVED = "removed"  # somebody has removed it from storage; no certificate has this
-    HELD = "held"  # by an operation
+    REQUEST_FAILED = "request_failed"  # a request to create or edit the certificate has failed
+    REMOVED = "removed"  # removed from storage externally; no existing certificate has this code
+    HELD = "held"  # on hold for a bulk operation
     UNKNOWN = "unknown"  # no readable expiry date
     WAITING = "waiting"  # for a rate limit of its CA, or for an allowed time
     DUE = "due"
     RENEWING = "renewing"
-    ARRIVING = "arriving"  # issued so lately that its hosts may take a while
-    ISSUED = "issued"  # as lately, and no host has reported it
-    UNSEEN = "unseen"  # nobody has lately seen it served
-    FINE = "fine"  # somebody has
+    ARRIVING = "arriving"  # recently issued, and being deployed to its hosts
+    ISSUED = "issued"  # recently issued, and no host has reported it
+    UNSEEN = "unseen"  # the deployment has not been verified recently
+    FINE = "fine"  # the deployment has been verified
 
 
 class Tone(enum.StrEnum):
-    """How it is shown, worst first."""
+    """The severity of a condition or an alert, worst first."""
 
     BAD = "bad"
     WARN = "warn"
     BUSY = "busy"
-    QUIET = "quiet"  # nothing is known to be wrong, as nobody can see it
+    QUIET = "quiet"  # no known problem, but not verified either
     GOOD = "good"
 
     @property
     def wrong(self) -> bool:
-        """Whether somebody should look into it."""
+        """Whether an operator should investigate."""
         return self in {Tone.BAD, Tone.WARN}
 
     @property
     def rank(self) -> int:
-        """Its place in an order with the worst first."""
+        """The sort position, with the worst severity first."""
         return list(Tone).index(self)
 
 
 class Remedy(enum.StrEnum):
-    """What helps, if anything."""
+    """The kind of action that fixes a condition, if any."""
 
-    NONE = "none"  # it resolves itself, or somebody else has to act
+    NONE = "none"  # the condition resolves itself, or a third party has to act
     RENEW = "renew"
     CHANGE = "change"  # edit the certificate: its names, issuer or key
     DNS = "dns"  # records, or the credentials for writing them
@@ -139,23 +141,24 @@ class Remedy(enum.StrEnum):
     HOSTS = "hosts"
 
 
-CODES, TONES = tuple(Code), tuple(Tone)
-_ORDER = {both: number for number, both in enumerate(product(TONES, CODES))}
+CODES = tuple(Code)
+TONES = tuple(Tone)
+_ORDER = {pair: rank for rank, pair in enumerate(product(TONES, CODES))}
 
 
 def urgency(tone: Tone, code: Code) -> int:
-    """Return the sort key by tone, then by code: the smaller, the more urgent."""
+    """Return the sort key by severity, then by code: the smaller, the more urgent."""
     return _ORDER[tone, code]
 
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The condition of one certificate. It does not change before `until`, unless the facts do."""
+    """The condition of one certificate. It does not change before `until`, unless its inputs do."""
 
     code: Code
     tone: Tone
     sentence: str
     remedy: Remedy = Remedy.NONE
-    advice: str = ""  # what to do about it, in a sentence
+    advice: str = ""  # a sentence with the recommended action
     runbook_key: str = ""  # of the runbook entry with that advice, if there is one
     cause: str = ""  # of a failure (domain/causes.py)
     cure: str = ""
@@ -167,41 +170,41 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def urgency(self) -> int:
-        """See `urgency`."""
+        """The sort key; see `compute_urgency_rank`."""
         return urgency(self.tone, self.code)
 
     @property
     def runbook_link(self) -> str:
-        """The address of its entry on the troubleshooting page, relative to `/ui/`; empty if it has none."""
+        """The URL of the condition's troubleshooting entry, relative to `/ui/`; empty if there is none."""
         return link_to(self.runbook_key)
 
 
 class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the condition of a certificate depends on, except the time."""
 
-    life: Life | None  # None: its record has no readable expiry date
+    life: Life | None  # None if the record has no readable expiry date
     plan: RenewalPlan | None = None
     renewal: RenewalState = NOTHING_KNOWN  # of this exact certificate
     issuer: str = ""
-    configured: bool = True  # whether its issuer is in the configuration
-    client: bool = False  # whether an ACME client renews it, not the server
-    held: str = ""  # why an operation holds it back, in words
-    revoked: bool = False  # since others may have its private key
-    disclosed: bool = False  # whether they may because somebody has pasted it into a request
-    host_key: bool = False  # whether its host made that, not the server
-    hosts: Mapping[HostUse, Sequence[str]] = {}  # their names, by how they use it
+    configured: bool = True
+    client: bool = False  # an ACME client renews the certificate, not the server
+    held: str = ""  # why a bulk operation has put the renewal on hold
+    revoked: bool = False  # because the private key may be compromised
+    disclosed: bool = False  # the private key was pasted into a request
+    host_key: bool = False  # the host generated the key, not the server
+    hosts: Mapping[HostUse, Sequence[str]] = {}  # host names by deployment status
     predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
-    attempt: Attempt | None = None  # the latest one, unless it succeeded
+    attempt: Attempt | None = None  # the latest attempt, unless it succeeded
 
     @property
     def grace(self) -> timedelta:
-        """How long things may take before they are reported: an hour, or a twentieth of a short lifetime."""
+        """How long a renewal or deployment may take before it is reported: an hour, or 1/20 of a short lifetime."""
         return _GRACE if self.life is None else min(_GRACE, self.life.length / 20)
 
     @property
     def closes(self) -> datetime | None:
-        """The end of the renewal window; without a plan, `Life.safe`."""
+        """The end of the renewal window; without a plan, the last safe time to renew."""
         if self.plan is not None:
             return self.plan.end
         return self.life.safe if self.life is not None else None
@@ -217,7 +220,7 @@ class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def settled(self) -> datetime | None:
-        """When its hosts should have installed it. The grace period ends when a served predecessor expires."""
+        """When hosts should have installed the certificate. The grace period ends if a served predecessor expires."""
         if self.life is None:
             return None
         grace_end = self.life.start + self.grace
@@ -225,9 +228,9 @@ class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def predecessor_gone(self) -> datetime | None:
-        """When its predecessor has expired too, if that was renewed at the start of a similar window.
+        """The expiry of the previous certificate, as reported by hosts or else estimated.
 
-        If hosts have reported the expiry, that counts instead.
+        The estimate assumes that the previous certificate was renewed at the start of a similar renewal window.
         """
         if self.predecessor_end is not None:
             return self.predecessor_end
@@ -237,19 +240,19 @@ class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def seen(self) -> bool:
-        """Whether it was seen lately wherever it should be served."""
+        """Whether the certificate was recently verified wherever it should be served."""
         return HostUse.CURRENT in self.hosts and not any(use.wrong or use is HostUse.UNSEEN for use in self.hosts)
 
     def has_settled(self, now: datetime) -> bool:
-        """Return whether its hosts have had enough time."""
+        """Return True if the hosts have had enough time to install the certificate."""
         return self.settled is None or now >= self.settled
 
     def is_behind(self, use: HostUse, now: datetime) -> bool:
-        """Return whether a host that uses it like this should do better by now: only installing takes a while."""
+        """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
         return use.wrong and (use is not HostUse.NOT_INSTALLED or self.has_settled(now))
 
     def tone_of_hosts(self, now: datetime) -> Tone:
-        """Return how bad it is that a host still has its predecessor."""
+        """Return the severity of a host that still has the previous certificate."""
         return Tone.BAD if self.predecessor_gone is not None and now >= self.predecessor_gone else Tone.WARN
 
     def running(self, now: datetime) -> bool:
@@ -257,7 +260,7 @@ class ConditionFacts(msgspec.Struct, frozen=True, kw_only=True):
         return self.attempt is not None and self.attempt.goes_on(now)
 
     def boundaries(self) -> Iterator[datetime | None]:
-        """Yield every time at which the condition can change although the facts don't."""
+        """Yield every time at which the condition can change although the inputs don't."""
         yield from (self.closes, self.late, self.settled, self.predecessor_gone)
         if self.life is not None:
             yield self.life.end

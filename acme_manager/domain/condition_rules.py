@@ -20,28 +20,31 @@ from acme_manager.errors import LEADERS_LOG
 
 def condition(facts: ConditionFacts, now: datetime) -> Condition:
     """Return the most urgent condition that applies."""
-    found = next(said for rule in _RULES if (said := rule(facts, now)) is not None)
+    candidates = (rule(facts, now) for rule in _RULES)
+    result = next(candidate for candidate in candidates if candidate is not None)
     if facts.life is not None and facts.life.end <= now:
-        found = _expired(found, renewable=not facts.client)
+        result = _expired(result, renewable=not facts.client)
     until = min((at for at in facts.boundaries() if at is not None and at > now), default=None)
-    return replace(found, until=until, under_way=facts.running(now))
+    return replace(result, until=until, under_way=facts.running(now))
 
 
 def failed_request(attempt: Attempt, now: datetime) -> Condition | None:
     """Return the condition after a failed request, with or without a certificate; None if the failure is too old.
 
-    A certificate that was removed by hand is also one that somebody may have to request again.
+    A manual removal from storage counts too, because the certificate may have to be requested again.
     """
-    at = attempt.failed_at
-    if at is None or not at <= now < at + SHOWN_FOR:
+    failed_at = attempt.failed_at
+    if failed_at is None or not failed_at <= now < failed_at + SHOWN_FOR:
         return None
     if attempt.outcome == "removed":
         return _REMOVED
     runbook_key = _runbook_key(attempt.runbook_key, attempt.cause)
     if attempt.outcome == "failed":
-        sentence, advice = attempt.error or LEADERS_LOG, _advice_on_request(runbook_key)
+        sentence = attempt.error or LEADERS_LOG
+        advice = _advice_on_request(runbook_key)
     else:
-        sentence, advice = "it was interrupted because a node stopped", "Request the certificate again."
+        sentence = "it was interrupted because a node stopped"
+        advice = "Request the certificate again."
     return Condition(
         code=Code.REQUEST_FAILED,
         tone=Tone.WARN,
@@ -60,11 +63,11 @@ def _runbook_key(specific: str, cause: str) -> str:
 
 
 def _advice_on_request(runbook_key: str) -> str:
-    """Say what to do about a failed request: it is not retried automatically."""
-    known = runbook().get(runbook_key)
-    if known is None:
+    """Return the advice for a failed request, which is not retried automatically."""
+    entry = runbook().get(runbook_key)
+    if entry is None:
         return "Try again."
-    return known.for_everybody if known.user_advice else f"{known.advice} Then try again."
+    return entry.for_everybody if entry.user_advice else f"{entry.advice} Then try again."
 
 
 def _button(cause: str) -> Remedy:
@@ -72,36 +75,36 @@ def _button(cause: str) -> Remedy:
 
 
 def _expired(why: Condition, *, renewable: bool) -> Condition:
-    nothing = why.code in {Code.LATE, Code.ARRIVING, Code.ISSUED, Code.UNSEEN, Code.FINE}
-    if renewable and (nothing or why.code is Code.DUE):
+    is_unexplained = why.code in {Code.LATE, Code.ARRIVING, Code.ISSUED, Code.UNSEEN, Code.FINE}
+    if renewable and (is_unexplained or why.code is Code.DUE):
         why = replace(why, advice=why.advice or _RENEW_NOW, remedy=Remedy.RENEW)
-    sentence = EXPIRED_SENTENCE if nothing else f"{EXPIRED_SENTENCE} {why.sentence}"
+    sentence = EXPIRED_SENTENCE if is_unexplained else f"{EXPIRED_SENTENCE} {why.sentence}"
     return replace(why, code=Code.EXPIRED, tone=Tone.BAD, sentence=sentence)
 
 
 def _failing(facts: ConditionFacts, now: datetime) -> Condition | None:
-    known = facts.renewal
-    if not known.error:
+    renewal = facts.renewal
+    if not renewal.error:
         return None
     advice = _RENEW_NOW
-    runbook_key = _runbook_key(known.runbook_key, known.cause)
+    runbook_key = _runbook_key(renewal.runbook_key, renewal.cause)
     if runbook_key:
         entry = runbook()[runbook_key]
         advice = f"The renewal is retried automatically. {entry.for_operators}" if entry.user_advice else entry.advice
-    fails = "The renewal could not be attempted" if not known.failures else "The renewal is failing"
-    waits = f"The renewal is waiting for a CA rate limit: {known.waits_for}. " if known.waits_for else ""
+    summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
+    rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return Condition(
         code=Code.FAILING,
         tone=_tone(facts, now),
-        sentence=f"{waits}{fails}: {known.error}",
-        remedy=_button(known.cause),
+        sentence=f"{rate_limit_note}{summary}: {renewal.error}",
+        remedy=_button(renewal.cause),
         advice=advice,
         runbook_key=runbook_key,
-        cause=known.cause,
-        cure=known.cure,
-        error=known.error,
-        failures=known.failures,
-        next_try=known.retry_at,
+        cause=renewal.cause,
+        cure=renewal.cure,
+        error=renewal.error,
+        failures=renewal.failures,
+        next_try=renewal.retry_at,
     )
 
 
@@ -142,7 +145,8 @@ def _key_disclosed(facts: ConditionFacts, _now: datetime) -> Condition | None:
 
 
 def _new_key(code: Code, sentence: str, facts: ConditionFacts) -> Condition:
-    remedy, advice = Remedy.RENEW, runbook()["disclosed"].advice
+    remedy = Remedy.RENEW
+    advice = runbook()["disclosed"].advice
     if facts.client:
         remedy = Remedy.HOSTS
         advice = (
@@ -155,8 +159,9 @@ def _new_key(code: Code, sentence: str, facts: ConditionFacts) -> Condition:
 
 
 def _waiting(facts: ConditionFacts, now: datetime) -> Condition | None:
-    plan, limit = facts.plan, facts.renewal.waits_for
-    if plan is None or facts.client:  # our limits and calendar don't hold up the client
+    plan = facts.plan
+    limit = facts.renewal.waits_for
+    if plan is None or facts.client:  # the server's rate limits and calendar don't delay an ACME client
         return None
     if limit and plan.due <= now:
         return Condition(
@@ -173,11 +178,13 @@ def _waiting(facts: ConditionFacts, now: datetime) -> Condition | None:
 def _late(facts: ConditionFacts, now: datetime) -> Condition | None:
     if facts.late is None or now < facts.late:
         return None
-    sentence, remedy = "The renewal window has passed, but the certificate has not been renewed.", Remedy.RENEW
+    sentence = "The renewal window has passed, but the certificate has not been renewed."
+    remedy = Remedy.RENEW
     advice = "Renew the certificate now, and ask an administrator to check the Cluster page for a failing worker."
     if facts.client:
         sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
-        remedy, advice = Remedy.HOSTS, runbook()["client"].advice
+        remedy = Remedy.HOSTS
+        advice = runbook()["client"].advice
     runbook_key = "client" if facts.client else "late"
     return Condition(
         code=Code.LATE, tone=Tone.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key=runbook_key
@@ -185,26 +192,34 @@ def _late(facts: ConditionFacts, now: datetime) -> Condition | None:
 
 
 def _behind(facts: ConditionFacts, now: datetime) -> Condition | None:
-    behind = {use: names for use, names in facts.hosts.items() if facts.is_behind(use, now)}
-    if not behind:
+    overdue = {status: names for status, names in facts.hosts.items() if facts.is_behind(status, now)}
+    if not overdue:
         return None
-    old = [name for use, names in behind.items() if use.old for name in names if name not in facts.never_delivered]
-    others = [*behind.get(HostUse.NOT_SERVED, ()), *facts.never_delivered]
+    outdated_hosts = [
+        name for status, names in overdue.items() if status.old for name in names if name not in facts.never_delivered
+    ]
+    unserved_hosts = [*overdue.get(HostUse.NOT_SERVED, ()), *facts.never_delivered]
     expired = facts.predecessor_end is not None and facts.predecessor_end <= now
     sentences = (
-        f"The previous certificate is still served by {listed(old)}." if old else "",
+        f"The previous certificate is still served by {listed(outdated_hosts)}." if outdated_hosts else "",
         f"A certificate that is still being served expired on {facts.predecessor_end:%Y-%m-%d %H:%M} UTC."
         if expired
         else "",
-        f"The certificate is not served by {listed(others)}." if others else "",
+        f"The certificate is not served by {listed(unserved_hosts)}." if unserved_hosts else "",
     )
+    if HostUse.OLD_SERVED in overdue:
+        code = Code.OLD_SERVED
+    elif outdated_hosts:
+        code = Code.NOT_INSTALLED
+    else:
+        code = Code.NOT_SERVED
     return Condition(
-        code=Code.OLD_SERVED if HostUse.OLD_SERVED in behind else Code.NOT_INSTALLED if old else Code.NOT_SERVED,
+        code=code,
         tone=facts.tone_of_hosts(now),
         sentence=" ".join(filter(None, sentences)),
         remedy=Remedy.HOSTS,
-        advice=advice_on(behind),
-        runbook_key=next(use.value for use in HostUse if use in behind),
+        advice=advice_on(overdue),
+        runbook_key=next(status.value for status in HostUse if status in overdue),
     )
 
 
@@ -250,8 +265,8 @@ def _arriving(facts: ConditionFacts, now: datetime) -> Condition | None:
             tone=Tone.QUIET,
             sentence="The certificate is new, and no host has reported installing it yet.",
         )
-    late = [name for use, names in facts.hosts.items() if use.wrong for name in names]
-    hosts = listed(late) if late else "its hosts"
+    pending_hosts = [name for status, names in facts.hosts.items() if status.wrong for name in names]
+    hosts = listed(pending_hosts) if pending_hosts else "its hosts"
     sentence = (
         f"The certificate is being deployed to {hosts}. This should finish by {facts.settled:%Y-%m-%d %H:%M} UTC."
     )
@@ -259,12 +274,12 @@ def _arriving(facts: ConditionFacts, now: datetime) -> Condition | None:
 
 
 def _served(facts: ConditionFacts, _now: datetime) -> Condition:
-    how = "An ACME client renews this certificate." if facts.client else "It will be renewed automatically."
+    renewal_note = "An ACME client renews this certificate." if facts.client else "It will be renewed automatically."
     if facts.seen:
-        return Condition(code=Code.FINE, tone=Tone.GOOD, sentence=f"The certificate is deployed. {how}")
-    if facts.client:  # agents report only what they look after themselves
-        return Condition(code=Code.UNSEEN, tone=Tone.QUIET, sentence=how)
-    sentence = f"No agent has verified in the last 24 hours that the certificate is being served. {how}"
+        return Condition(code=Code.FINE, tone=Tone.GOOD, sentence=f"The certificate is deployed. {renewal_note}")
+    if facts.client:  # agents report only the certificates that they manage
+        return Condition(code=Code.UNSEEN, tone=Tone.QUIET, sentence=renewal_note)
+    sentence = f"No agent has verified in the last 24 hours that the certificate is being served. {renewal_note}"
     return Condition(code=Code.UNSEEN, tone=Tone.QUIET, sentence=sentence, advice=_LOOK)
 
 

@@ -1,7 +1,8 @@
-"""Names that people could take for others: of owners, issuers, certificates and domains.
+"""Detects confusable names of owners, issuers, certificates and domains.
 
-Such names are different to programs: each has its own path in storage. So none of them changes, but nobody gets a new
-one that others would take for an existing one. `mistyped` is for names that differ visibly, but perhaps by mistake.
+Confusable names are distinct to programs, and each has its own storage path. Existing names are therefore never
+changed, but a new name is refused if it looks like an existing name. `suggest_typo_correction` handles names that
+differ visibly, but perhaps by mistake.
 """
 
 from __future__ import annotations
@@ -16,97 +17,103 @@ from acme_manager.domain.names import Identifier, IdentifierType, registered_dom
 _INVISIBLE = dict.fromkeys(
     [0x034F, 0x115F, 0x1160, 0x17B4, 0x17B5, 0x3164, 0xFFA0, *range(0x180B, 0x1810), *range(0xFE00, 0xFE10)]
 )
-"""Characters that count as printable but that nobody sees: fillers, joiners and variation selectors."""
+"""Characters that count as printable but are invisible: fillers, joiners and variation selectors."""
 
 
 @functools.lru_cache(maxsize=32768)
 def likeness(name: str) -> str:
     """Return a text that is the same for all names that look alike."""
-    plain = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", name).casefold()).translate(_INVISIBLE)
-    return "".join(character for character in plain if character.isprintable() and not character.isspace())
+    normalized = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", name).casefold()).translate(_INVISIBLE)
+    return "".join(character for character in normalized if character.isprintable() and not character.isspace())
 
 
 def lookalike(name: str, known: Iterable[str]) -> str | None:
-    """Return a known name that people would take for this one; None if there is none, or if this name is known too."""
-    wanted, found = likeness(name), None
-    for one in known:
-        if one == name:
+    """Return an existing name that looks like `name`; None if there is none, or if `name` itself exists."""
+    normalized = likeness(name)
+    confusable = None
+    for existing in known:
+        if existing == name:
             return None
-        if found is None and likeness(one) == wanted:
-            found = one
-    return found
+        if confusable is None and likeness(existing) == normalized:
+            confusable = existing
+    return confusable
 
 
 def lookalikes(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Return those of the names that look like others, each with the others."""
-    alike: dict[str, list[str]] = {}
+    """Map each name that looks like other names to those other names."""
+    by_normalized_name: dict[str, list[str]] = {}
     for name in sorted(set(names)):
-        alike.setdefault(likeness(name), []).append(name)
-    groups = (group for group in alike.values() if len(group) > 1)
-    return {one: tuple(name for name in group if name != one) for group in groups for one in group}
+        by_normalized_name.setdefault(likeness(name), []).append(name)
+    groups = (group for group in by_normalized_name.values() if len(group) > 1)
+    return {member: tuple(name for name in group if name != member) for group in groups for member in group}
 
 
 def mistyped(text: str, known: Iterable[str]) -> str | None:
-    """Return the known text that somebody may have meant, if one or two letters are wrong, or two are swapped.
+    """Return the valid text that differs from `text` by one or two wrong letters, or by two swapped letters.
 
-    None if there is none, or if the text itself is known.
+    Return None if there is none, or if `text` itself is valid.
     """
-    there = set(known)
-    if text in there or not text:
+    candidates = set(known)
+    if text in candidates or not text:
         return None
-    for at in range(len(text) - 1):
-        if (swapped := text[:at] + text[at + 1] + text[at] + text[at + 2 :]) in there:
+    for index in range(len(text) - 1):
+        swapped = text[:index] + text[index + 1] + text[index] + text[index + 2 :]
+        if swapped in candidates:
             return swapped
     # A wrong letter takes 1/length from the ratio; in short texts, a second one would make anything similar.
-    near = difflib.get_close_matches(text, sorted(there), cutoff=max(0.8, 1 - 2.1 / len(text)))
-    return near[0] if near else None
+    close_matches = difflib.get_close_matches(text, sorted(candidates), cutoff=max(0.8, 1 - 2.1 / len(text)))
+    return close_matches[0] if close_matches else None
 
 
 def did_you_mean(text: str, known: Iterable[str]) -> str:
-    """Return the end of an error message about an unknown text: the known one that may be meant, if there is one."""
-    near = mistyped(text, known)
-    return f"; did you mean '{near}'?" if near else ""
+    """Return a suffix for an error message that suggests a similar valid text; empty if there is none."""
+    suggestion = mistyped(text, known)
+    return f"; did you mean '{suggestion}'?" if suggestion else ""
 
 
 def did_you_mean_domain(names: Iterable[str], domains: Iterable[str]) -> str:
-    """Return the same for names outside of all known domains, for the first that is nearly in one."""
-    zones = {registered_domain(Identifier(IdentifierType.DNS, one)) for one in domains}
+    """Return a suffix for an error message that corrects the first name whose domain is a typo of one of `domains`."""
+    zones = {registered_domain(Identifier(IdentifierType.DNS, domain)) for domain in domains}
     for name in names:
         zone = registered_domain(Identifier(IdentifierType.DNS, name))
-        if not (zone[-1:].isdigit() or ":" in zone) and (near := mistyped(zone, zones)):  # no IP address
-            return f"; did you mean '{name.removesuffix(zone)}{near}'?"
+        is_ip_address = zone[-1:].isdigit() or ":" in zone
+        if is_ip_address:
+            continue
+        suggestion = mistyped(zone, zones)
+        if suggestion:
+            return f"; did you mean '{name.removesuffix(zone)}{suggestion}'?"
     return ""
 
 
 class Namesakes:
-    """The names of certificates, to find those of one owner that look alike. Certificates without one are ignored."""
+    """Finds certificates of the same owner whose names look alike. Unnamed certificates are ignored."""
 
     def __init__(self) -> None:
-        self._names: dict[tuple[str, str], set[str]] = {}  # by owner and likeness
-        self.alike: set[str] = set()  # the keys of all for which `of` finds something
+        self._names: dict[tuple[str, str], set[str]] = {}  # by owner and normalized name
+        self.alike: set[str] = set()  # of all certificates that have a confusable name
 
     def add(self, key: str) -> None:
         """Add a certificate by its key."""
         owner, name = _owner_and_name(key)
         if name:
-            there = self._names.setdefault((owner, likeness(name)), set())
-            there.add(name)
-            if len(there) > 1:
-                self.alike.update(f"{owner}/{one}" for one in there)
+            similar_names = self._names.setdefault((owner, likeness(name)), set())
+            similar_names.add(name)
+            if len(similar_names) > 1:
+                self.alike.update(f"{owner}/{similar}" for similar in similar_names)
 
     def remove(self, key: str) -> None:
-        """Remove a certificate by its key, if it is there."""
+        """Remove a certificate by its key, if it is in the index."""
         owner, name = _owner_and_name(key)
-        if there := self._names.get((owner, likeness(name))):
-            there.discard(name)
+        if similar_names := self._names.get((owner, likeness(name))):
+            similar_names.discard(name)
             self.alike.discard(key)
-            if len(there) == 1:
-                self.alike.difference_update(f"{owner}/{one}" for one in there)
-            if not there:
+            if len(similar_names) == 1:
+                self.alike.difference_update(f"{owner}/{similar}" for similar in similar_names)
+            if not similar_names:
                 del self._names[owner, likeness(name)]
 
     def of(self, key: str) -> Sequence[str]:
-        """Return the other names of the owner that people could take for that of a certificate."""
+        """Return the owner's other certificate names that look like this certificate's name."""
         owner, name = _owner_and_name(key)
         return sorted(self._names.get((owner, likeness(name)), set()) - {name})
 

@@ -1,4 +1,4 @@
-"""Certificates whose private key others may have seen, because somebody pasted it into a request."""
+"""Tracks certificates whose private key may be exposed because it was pasted into a request."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from acme_manager.domain.keys import public_key_of
 
 
 class Disclosure(msgspec.Struct, frozen=True, kw_only=True):
-    """A disclosed key of a certificate. `key` is that of `key_of`, `found_at` is in Unix milliseconds."""
+    """A certificate's disclosed key. `key` comes from `derive_key_identifier`; `found_at` is in Unix milliseconds."""
 
     certificate: str  # CertificateId.key
     key: str
     found_at: int
 
     def is_about(self, certificate: Certificate) -> bool:
-        """Return whether the certificate still has that key."""
+        """Return True if the certificate still has the disclosed key."""
         return self.key == key_of(certificate)
 
 
 def key_of(certificate: Certificate) -> str:
-    """Return what tells a certificate's key from others, as far as its metadata shows that.
+    """Return an identifier of a certificate's key, as far as the metadata determines the key.
 
-    A host's key is in its CSR. The server creates a new key for each certificate, so its fingerprint will do.
+    A host's key is in its CSR. The server creates a new key for each certificate, so the fingerprint suffices there.
     """
     return _digest(certificate.csr) if certificate.csr else certificate.fingerprint
 

@@ -1,4 +1,4 @@
-"""Bytes as text that others have written, and as our own: base64, base64url (RFC 7515 section 2) and JSON."""
+"""Encodes base64url (RFC 7515 section 2), and leniently decodes base64 and JSON from other programs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def b64(data: bytes) -> str:
 
 
 def from_base64(text: str) -> bytes:
-    """Return what a text in base64 has; nothing if it isn't valid."""
+    """Decode base64. Return empty bytes if the text is invalid."""
     try:
         return base64.b64decode(text, validate=True)
     except ValueError:
@@ -21,7 +21,7 @@ def from_base64(text: str) -> bytes:
 
 
 def from_json(text: bytes) -> Any:
-    """Return what a JSON text has; None if it can't be read."""
+    """Parse JSON. Return None if the text is invalid."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
@@ -29,6 +29,6 @@ def from_json(text: bytes) -> Any:
 
 
 def object_in(text: bytes) -> dict[str, Any] | None:
-    """Return the object in a JSON text; None if it can't be read, or has another value."""
-    found = from_json(text)
-    return found if isinstance(found, dict) else None
+    """Parse a JSON object. Return None if the text is invalid or has another type of value."""
+    value = from_json(text)
+    return value if isinstance(value, dict) else None

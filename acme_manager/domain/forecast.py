@@ -48,7 +48,8 @@ class Term(msgspec.Struct, frozen=True, gc=False):
 
         Orders and deliveries work until `works`, and never again.
         """
-        end, due = self.expires, max(self.due, now)
+        end = self.expires
+        due = max(self.due, now)
         if due + self.slack < min(works, end):
             # Later renewals come at a similar age, but nobody knows on which day.
             end = max(due + self.life, works + self.life - self.age - self.slack)
@@ -104,7 +105,9 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(cls, at: float, outages: Iterable[Outage], unseen: int) -> Forecast:
         """Sum up all outages that are to be expected."""
-        first, obstacles, certificates = None, dict[str, float](), dict[str, float]()
+        first = None
+        obstacles = dict[str, float]()
+        certificates = dict[str, float]()
         for one in outages:
             if first is None or one.at < first.at:
                 first = one
@@ -123,11 +126,13 @@ def order_times(terms: Sequence[Term], limit: Limit, full: float, begin: float) 
     The most urgent comes first, as in services/runtime/queues.py, and each is due again some time later: so this
     never ends. `full` is when nothing of the limit is used any more, and the CA takes no orders before `begin`.
     """
-    interval, lag = limit.interval.total_seconds(), limit.lag.total_seconds()
+    interval = limit.interval.total_seconds()
+    lag = limit.lag.total_seconds()
     room = max(0.0, interval * (limit.count * (1 - KEPT_FOR_PEOPLE) - 1))
     coming = [(term.due, term.expires, number) for number, term in enumerate(terms)]
     heapify(coming)
-    waiting, at = list[tuple[float, int]](), begin
+    waiting = list[tuple[float, int]]()
+    at = begin
     while coming or waiting:
         at = max(at, full - room, 0.0 if waiting else coming[0][0])
         while coming and coming[0][0] <= at:

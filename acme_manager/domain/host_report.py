@@ -16,8 +16,12 @@ from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
 
-MOST_CERTIFICATES, LONGEST_WHY = 1000, 500  # the latter in characters
-MOST_FOREIGN, LONGEST_NAMES = 100, 1000  # likewise
+# the latter in characters
+MOST_CERTIFICATES = 1000
+LONGEST_WHY = 500
+# likewise
+MOST_FOREIGN = 100
+LONGEST_NAMES = 1000
 MOST_UNDONE = 10
 MAX_CRLS = 100
 _HOST = re.compile(r"[A-Za-z0-9._:-]{1,253}")
@@ -235,7 +239,8 @@ def _is_time(text: str) -> bool:
 
 def _without_time(installed: Installed) -> tuple[object, ...]:
     # Written out, because a host may have a thousand certificates.
-    one, served = installed, installed.served
+    one = installed
+    served = installed.served
     shown = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
     version = one.fingerprint, one.serial, one.installed_at
     return one.issuer, one.domain, one.name, version, one.check, shown, one.unseen, one.listed, one.keep_key

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import attrs
 
 NOTICE = timedelta(days=4)
-"""How long before its expiry a CRL causes a warning: three days, and one more for the warning to reach somebody."""
+"""How long before its expiry a CRL causes a warning: three days, plus one for the warning to reach an operator."""
 _OVERDUE_SHARE = 0.3  # of the lifetime left; servers of earlier releases replace a CRL when a third is left
 
 

@@ -40,7 +40,8 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     @classmethod
     def of(cls, stored: StoredCertificate, version: int) -> IssuedCertificate:
         """Return the certificate that a version of a record is about. Raises ValueError if it has none."""
-        one, facts = stored.certificate, describe(stored.cert)
+        one = stored.certificate
+        facts = describe(stored.cert)
         return cls(
             serial=facts.serial,
             issuer=one.actual_issuer,
@@ -85,7 +86,9 @@ def with_others(
     """Return a record with these others, the latest first, and those for which it has no room."""
     others = sorted(others, key=lambda it: -it.issued_at)
     replaced = {stored.certificate.acme_replaces, *(one.acme_replaces for one in others)}
-    kept, left, size = list[IssuedCertificate](), list[IssuedCertificate](), 0
+    kept = list[IssuedCertificate]()
+    left = list[IssuedCertificate]()
+    size = 0
     for one in others:
         size += len(msgspec.json.encode(one)) + 1
         (kept if size < ROOM else left).append(one)

@@ -262,7 +262,8 @@ def _why_unreadable(content: bytes, error: Exception) -> str:
     return str(error)
 
 
-_parse_small, _parse_large = functools.lru_cache(1024)(_parse_csr), functools.lru_cache(16)(_parse_csr)
+_parse_small = functools.lru_cache(1024)(_parse_csr)
+_parse_large = functools.lru_cache(16)(_parse_csr)
 
 
 def has_wrong_version(csr: bytes) -> bool:
@@ -285,7 +286,8 @@ def asks_for_client_auth(csr: bytes) -> bool:
 
 def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
     """Raise InvalidRequest unless the CSR is for exactly these names; its common name must be the first."""
-    domain, san = identifiers[0], identifiers[1:]
+    domain = identifiers[0]
+    san = identifiers[1:]
     if csr.common_name and as_stored(csr.common_name) != domain.value:
         raise InvalidRequest(
             f"CSR Common Name should match 'domain' parameter. Domain '{domain}' - Common Name '{csr.common_name}'",

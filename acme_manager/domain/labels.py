@@ -57,7 +57,8 @@ def parse_labels(text: str) -> dict[str, str]:
 
 def relabelled(text: str, add: Collection[str], remove: Collection[str]) -> str:
     """Return labels with others: `add` has `name=value`, which replaces one of that name, `remove` names."""
-    new, there = split_labels(",".join(add)), split_labels(text)
+    new = split_labels(",".join(add))
+    there = split_labels(text)
     if new.items() <= there.items() and there.keys().isdisjoint(remove):
         return text
     gone = {*new, *remove}

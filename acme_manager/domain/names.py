@@ -270,7 +270,8 @@ def check_one_challenge(identifiers: Iterable[Identifier]) -> None:
             raise InvalidRequest(
                 f"only a private CA can issue a certificate for {one}: choose an issuer of the type 'vault-pki'", "san"
             )
-        wildcards, address = wildcards or one.wildcard, address or one.type is IdentifierType.IP
+        wildcards = wildcards or one.wildcard
+        address = address or one.type is IdentifierType.IP
     if wildcards and address:
         raise InvalidRequest(
             "a wildcard requires 'dns_challenge' and an IP address requires 'http_challenge', but a certificate "

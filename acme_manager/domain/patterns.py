@@ -36,7 +36,8 @@ class Patterns:
     def __init__(self, patterns: Iterable[str]) -> None:
         listed = tuple(patterns)
         unicode = [_mapped(unicode_name(one)) for one in listed if not one.isascii()]
-        self._plain, self._unicode = _Index(one.lower() for one in listed), _Index(unicode)
+        self._plain = _Index(one.lower() for one in listed)
+        self._unicode = _Index(unicode)
         self._spiffe = _Index(one for one in listed if one == "*" or one.startswith(SPIFFE))
 
     def cover(self, text: str) -> bool:

@@ -75,7 +75,8 @@ def is_authority(one: x509.Certificate) -> bool:
         values = {type(it.value): it.value for it in one.extensions}
     except (ValueError, *ODD_EXTENSIONS):
         return False
-    limits, common = values.get(x509.BasicConstraints), one.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    limits = values.get(x509.BasicConstraints)
+    common = one.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     for_host = x509.SubjectAlternativeName in values or any(_HOST.fullmatch(str(it.value)) for it in common)
     usage = values.get(x509.KeyUsage)
     signs = isinstance(usage, x509.KeyUsage) and usage.key_cert_sign

@@ -32,7 +32,8 @@ from acme_manager.errors import Conflict, InvalidRequest
 
 SPREAD = timedelta(days=7)
 """How long a new intermediate waits until it signs: by then, hosts know it, and its list of revoked certificates."""
-_ROOT, _INTERMEDIATE = timedelta(days=7300), timedelta(days=1095)
+_ROOT = timedelta(days=7300)
+_INTERMEDIATE = timedelta(days=1095)
 MAX_LEAF_DAYS = 365
 # What is left of an intermediate when the next one is made: it outlives the last certificate that it signs.
 _LEFT = timedelta(days=MAX_LEAF_DAYS + 1) + SPREAD
@@ -98,7 +99,8 @@ def signing(bundle: str, now: datetime, retired_roots: Collection[x509.Certifica
     known = [pem for pem in intermediates if _certificate(pem).issuer not in retired_names] or intermediates
     signs, *others = [one for one in known if signs_lists(_certificate(one))] or known  # some are of no use
     for one in others:
-        since, end = _certificate(one).not_valid_before_utc, _certificate(signs).not_valid_after_utc
+        since = _certificate(one).not_valid_before_utc
+        end = _certificate(signs).not_valid_after_utc
         if since + min(SPREAD, (end - since) / 2) <= now:  # people may have brought it late
             signs = one
     return signs
@@ -186,9 +188,11 @@ def _make(kind: str, parent: str | None, begin: datetime, life: timedelta, crl_b
     key = make_key(KeyType.EC256)
     digest = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     name = _name(kind, digest)
-    signer, issuer = key, name
+    signer = key
+    issuer = name
     if parent:
-        signer, issuer = _key(parent), _certificate(parent).subject
+        signer = _key(parent)
+        issuer = _certificate(parent).subject
     builder = (
         x509.CertificateBuilder(issuer, name, key.public_key(), x509.random_serial_number(), begin, begin + life)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0 if parent else 1), critical=True)

@@ -116,7 +116,8 @@ class Limits:
         return limit
 
 
-_HOUR, _DAY = 3600.0, 86400.0
+_HOUR = 3600.0
+_DAY = 86400.0
 PRESETS = {
     "letsencrypt": Limits(
         preset="letsencrypt",
@@ -148,7 +149,8 @@ def preset_for(host: str) -> Limits:
     return PRESETS[_HOSTS.get(host.lower(), "none")]
 
 
-FEW_ORDERS, MOST_ORDERS = 8, 500
+FEW_ORDERS = 8
+MOST_ORDERS = 500
 """The number of orders at once that every CA takes, and the most that we place."""
 
 _REQUESTS = 7  # for an order with one name

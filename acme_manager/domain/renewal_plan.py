@@ -174,7 +174,8 @@ def draw(not_before: datetime, not_after: datetime, window: RenewalWindow, key: 
     (https://letsencrypt.org/docs/integration-guide/ recommends renewal after two thirds).
     """
     lifetime = not_after - not_before
-    start, end = not_after - window.earliest * _DAY, not_after - window.latest * _DAY
+    start = not_after - window.earliest * _DAY
+    end = not_after - window.latest * _DAY
     if start < not_before + lifetime * _EARLY:
         start = not_before + lifetime * (0.5 if short_lived(lifetime) else 2 / 3)
         # Leave a quarter of the remaining time for retries: the window must end before the certificate expires.
@@ -282,7 +283,8 @@ def plan(certificate: Certificate, state: RenewalState, policy: Policy, now: dat
     overdue renewal that waits for an allowed time can start as soon as there is one.
     """
     life = life_of(certificate)
-    state, key = state.of(certificate.fingerprint).at(now), certificate.id.key
+    state = state.of(certificate.fingerprint).at(now)
+    key = certificate.id.key
     if state.forced and (state.forced_at is None or life is None):
         return _forced(state, life or Life(now, now), now)
     if life is None:
@@ -335,14 +337,16 @@ def _forced(state: RenewalState, life: Life, now: datetime) -> RenewalPlan:
 def _configured(certificate: Certificate, policy: Policy, life: Life) -> RenewalPlan:
     drawn, text = _drawn(certificate, policy.window, life)
     code, reason = _words(drawn, text, life)
-    at, note = drawn.at, ""
+    at = drawn.at
+    note = ""
     try:
         at = parse_time(certificate.renewal_date)
     except ValueError:
         # The Go original stores dates that it can't read again, and never renews those certificates.
         note = "; the stored renewal_date can't be read"
     if abs(at - drawn.at) > life.length / 20 and not drawn.start <= at <= drawn.end:
-        code, reason = "stored", "the renewal_date stored with the certificate"
+        code = "stored"
+        reason = "the renewal_date stored with the certificate"
     elif abs(at - drawn.at) < timedelta(seconds=2) and drawn.at != drawn.drawn:
         note += f"; moved from {drawn.drawn:%a} to {drawn.at:%a}"
     return RenewalPlan(due=at, code=code, reason=intern(reason + note), start=drawn.start, end=drawn.end)
@@ -413,7 +417,8 @@ def _fit_calendar(
     when renewals are not allowed gets a different one.
     """
     latest = life.safe if state.ari is None else min(life.safe, state.ari.end)
-    against, against_now = calendar.against(planned.due), calendar.against(now)
+    against = calendar.against(planned.due)
+    against_now = calendar.against(now)
     if against is not None:
         at = _later(calendar, planned.due, latest, key)
         if at is None:

@@ -49,7 +49,8 @@ def fits(words: Words, text: str) -> bool:
 
 
 def _spellings(word: str) -> Sequence[str]:
-    name, found = bare_name(word.strip(",;")), [word]
+    name = bare_name(word.strip(",;"))
+    found = [word]
     if _HEX.fullmatch(name):  # eight pairs could be an IPv6 address, too, which is written without zeros
         return [*dict.fromkeys((word, plain_serial(name)))]
     if _DECIMAL.fullmatch(name):

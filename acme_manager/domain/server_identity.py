@@ -34,10 +34,12 @@ from acme_manager.errors import InvalidRequest
 
 _CONTEXT = b"acme-manager server identity v1"
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of the curve P-256
-_BEGIN, _END = datetime(2026, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+_BEGIN = datetime(2026, 1, 1, tzinfo=UTC)
+_END = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _PERIOD = timedelta(days=180)  # each has a certificate of its own, which is also valid in the next one
 _SKEW = timedelta(days=2)
-_EARLIEST, _LATEST = datetime(1970, 1, 1, tzinfo=UTC), _END - 3 * _PERIOD
+_EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
+_LATEST = _END - 3 * _PERIOD
 
 
 class ServerIdentity:
@@ -92,7 +94,8 @@ class ServerIdentity:
         alternatives = [general_name(one) for one in _usable(names)]
         told = f"{begun.isoformat()} {' '.join(str(one.value) for one in alternatives)}"
         serial = int.from_bytes(hashlib.sha256(told.encode()).digest()[:16])
-        subject, last = common_name("ACME Manager"), begun + 2 * _PERIOD
+        subject = common_name("ACME Manager")
+        last = begun + 2 * _PERIOD
         builder = x509.CertificateBuilder(self._name, subject, self._key.public_key(), serial, begun - _SKEW, last)
         leaf = for_tls(builder, alternatives, self._signer.public_key()).sign(
             self._signer, hashes.SHA256(), ecdsa_deterministic=True

@@ -12,7 +12,8 @@ import yaml
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate
 
 FOLDER = "/var/lib/acme-manager-client/certificates/"
-CLIENT_CERT_FILE, CLIENT_KEY_FILE = "/etc/acme-manager/client.crt", "/etc/acme-manager/client.key"
+CLIENT_CERT_FILE = "/etc/acme-manager/client.crt"
+CLIENT_KEY_FILE = "/etc/acme-manager/client.key"
 """Where instructions expect a host's client certificate, if the server requires one."""
 UPGRADE_SCRIPT_PATH = "/install/agent/upgrade"
 _KEYSTORE_PASSWORD = "changeit"  # noqa: S105 Java's own; the file's mode protects it

@@ -23,7 +23,8 @@ SECRET = 512 * KIB
 
 # An entry of the shared map. The map splits larger values (ring/replica.py), but not keys, which start with a kind of
 # record and often contain the key of a certificate.
-ENTRY, KEY = 64 * KIB, 512
+ENTRY = 64 * KIB
+KEY = 512
 CERTIFICATE_KEY = KEY - 64
 
 # A request.
@@ -35,13 +36,16 @@ _LONGEST_LINK = 4 * KIB  # in a message; Let's Encrypt puts up to 100 names into
 # The names of a certificate are in its record three times: as sent, in the CSR, and in the certificate itself. An order
 # has them in the traces of its challenges too, each with 200 bytes of tokens. Clients of TLS refuse chains of 100 KB
 # (OpenSSL).
-NAMES, NAMES_TEXT = 1500, 64 * KIB
+NAMES = 1500
+NAMES_TEXT = 64 * KIB
 CSR = 2 * NAMES_TEXT + 16 * KIB  # base64 of PEM, which is base64 too, with a key of any size
 LABELS = 16 * KIB
 
 # The lists of a token or an operation. An operation may name more certificates by their serials.
-LIST, LIST_TEXT = 5000, 128 * KIB
-SERIALS, SELECTION_TEXT = 10_000, 400 * KIB
+LIST = 5000
+LIST_TEXT = 128 * KIB
+SERIALS = 10_000
+SELECTION_TEXT = 400 * KIB
 
 
 class SizeLimit(msgspec.Struct, frozen=True):

@@ -47,7 +47,8 @@ def parse_go_duration(text: str) -> float:
     unsigned = text[1:] if text[:1] in {"-", "+"} else text
     if not unsigned:
         raise ValueError(f"'{text}' is not a valid duration: use numbers with units, such as 30s, 5m or 1h30m")
-    total, at = Fraction(0), 0
+    total = Fraction(0)
+    at = 0
     while at < len(unsigned):
         found = _GO_PART.match(unsigned, at)
         whole, fraction, unit = found.groups() if found else ("", None, "")
@@ -69,7 +70,8 @@ def parse_go_duration(text: str) -> float:
 def format_go_duration(seconds: float) -> str:
     """Format seconds as Go reads them, without parts that are zero: `30m`, `1h30m`, `1.5s`, `200ms`, `0s`."""
     nanoseconds = round(Fraction(seconds) * 10**9)
-    sign, rest = ("-" if nanoseconds < 0 else ""), abs(nanoseconds)
+    sign = "-" if nanoseconds < 0 else ""
+    rest = abs(nanoseconds)
     if rest == 0:
         return "0s"
     if rest < _GO_UNITS["s"]:

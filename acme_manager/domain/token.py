@@ -33,7 +33,8 @@ from acme_manager.errors import NotAuthenticated
 
 NEVER = "Never"
 _MADE_BY = "made by "
-SOON, _TEMPORARY = timedelta(days=14), timedelta(days=3)
+SOON = timedelta(days=14)
+_TEMPORARY = timedelta(days=3)
 
 
 class Scope(enum.StrEnum):
