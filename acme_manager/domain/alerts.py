@@ -238,11 +238,11 @@ def due(
     Each recurrence doubles the second delay. With `incidents`, each notification opens an incident at the receiver, and
     one resolution closes it once all of its alerts have ended. A dismissed alert ends without being fixed.
     """
-    begun: dict[str, list[Message]] = {}
+    new_by_cause: dict[str, list[Message]] = {}
     for key, tracked in ledger.problems.items():
         has_lasted = key in troubles and (troubles[key].urgent or now - tracked.since >= patience)
         if has_lasted and not tracked.told and not rests(ledger, key, now):
-            begun.setdefault(troubles[key].cause or key, []).append(_problem(troubles[key], tracked, link))
+            new_by_cause.setdefault(troubles[key].cause or key, []).append(_problem(troubles[key], tracked, link))
     sent_by_id: dict[str, list[tuple[str, KnownProblem]]] = {}
     unresolved_ids = set[str]()
     for key, tracked in ledger.problems.items():
@@ -256,7 +256,7 @@ def due(
         for notification_id, group in sent_by_id.items()
         if notification_id not in unresolved_ids
     ]
-    return [*_few([_one(group) for group in begun.values()]), *(resolutions if incidents else _few(resolutions))]
+    return [*_few([_one(group) for group in new_by_cause.values()]), *(resolutions if incidents else _few(resolutions))]
 
 
 def rests(ledger: Ledger, subject: str, now: float) -> bool:

@@ -239,7 +239,7 @@ class AuditEvent(msgspec.Struct, frozen=True):
 
 _CERTIFICATE = "certificate"
 _OWNER = "the owner"
-_TOKEN = "ID of the token"
+_TOKEN = "ID of the token"  # noqa: S105 a description, not a secret
 _OPERATION = "ID of the bulk operation"
 _ACCOUNT = "ID of the account"
 _APPROVAL = "the requesting owner and the name"

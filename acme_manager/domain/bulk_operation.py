@@ -213,7 +213,7 @@ class Operation:
         return is_unprocessed and self.selector.matches(certificate, state, started_at)
 
     def spares(self, certificate: Certificate) -> bool:
-        """Return True if a certificate can't get the new key type, because its host or ACME client generates the key."""
+        """Return True if a certificate can't get the new key type, because its host or ACME client creates the key."""
         has_external_key = bool(certificate.csr or certificate.acme_account)
         return bool(self.new_key_type) and has_external_key and self.reason is not Reason.keyCompromise
 

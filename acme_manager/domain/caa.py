@@ -118,7 +118,10 @@ def _evaluate(found: CaaSet, asker: Asker, *, wildcard: bool, exact: bool) -> Ca
         return CaaVerdict(allowed=True, why=f"the CAA records at {found.at} do not restrict which CAs may issue")
     if not asker.identities:
         listed_records = ", ".join(f"CAA {record}" for record in restricting)
-        reason = f"{listed_records} at {found.at} can't be checked, because the CA's ACME directory does not list its CAA identifier"
+        reason = (
+            f"{listed_records} at {found.at} can't be checked, because the CA's ACME directory does not list its CAA "
+            "identifier"
+        )
         remedy = (
             "look up the CAA identifier in the CA's documentation, and add a CAA record for it if none exists; most "
             "private CAs ignore CAA"

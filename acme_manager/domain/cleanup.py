@@ -94,7 +94,8 @@ def judge(
             Decision(
                 CleanupAction.SKIP,
                 0,
-                f"contains data that ACME Manager did not write: version {foreign_version.number} {foreign_version.foreign}",
+                "contains data that ACME Manager did not write: "
+                f"version {foreign_version.number} {foreign_version.foreign}",
             )
         ]
     present = [version for version in history if not version.destroyed]
@@ -140,7 +141,8 @@ def _unread(version: Version, bound: timedelta, now: datetime) -> Decision:
     if assumed_expiry > now:
         return _keep(
             version,
-            f"deleted, so its expiry date can't be read; the certificate is assumed to be valid until {_text(assumed_expiry)}",
+            "deleted, so its expiry date can't be read; "
+            f"the certificate is assumed to be valid until {_text(assumed_expiry)}",
         )
     return Decision(
         CleanupAction.DESTROY,

@@ -1,4 +1,4 @@
-"""Certificates that somebody has seen somewhere, whoever issued them, and what they are to this server."""
+"""Discovery: certificates of any issuer that were found on hosts, by scans or in CT logs, and their status."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from acme_manager.domain.verification import CertificateFacts, closest_match, re
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile, PkiFileError
 
-DAY = 86400  # seconds
-AGENT = "agent on {}"  # what a host's agent is called, as a source
+DAY = 86400
+AGENT = "agent on {}"  # the source name of a host's agent
 _LATEST_TIMESTAMP = 253402214400  # 9999-12-31
 _FADES = 30 * DAY
-WEB_UI = "web UI"  # the reporter of files that people upload
+WEB_UI = "web UI"  # the reporter of uploaded files
 _REPEATED = frozenset({"owner", "by", "reporter", "issuer", "encryption", "program", "place"})
 
 
@@ -63,27 +63,27 @@ class Findings:
 
 
 class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A certificate at a place, as one source has told. Times are in Unix seconds."""
+    """A certificate at one location, as reported by one discovery source. Times are in Unix seconds."""
 
-    certificate: str  # what it has in common with its precertificate, and with no other
-    names: str  # with commas between them; its subject if it has none
+    certificate: str  # an ID that the certificate shares only with its precertificate
+    names: str  # comma-separated; the subject if there are none
     serial: str  # lower-case hex
-    issuer: str  # as it is called there
+    issuer: str  # the display name from the certificate
     encryption: str  # as in Certificate
     begins: int
     ends: int
-    since: int  # when it, or an earlier one for the same names, was first seen there
+    since: int  # when this or an earlier certificate for the same names was first seen at the location
     seen: int
     by: str
-    owner: str = ""  # whose token the source has; empty: an administrator has told it
+    owner: str = ""  # the owner of the source's token; empty: reported by an administrator
     place: str = ""
     file: str = ""
     program: str = ""
-    reporter: str = ""  # the ID of the token that reported it, or WEB_UI; empty: an earlier release stored it
+    reporter: str = ""  # the ID of the reporting token, or WEB_UI_REPORTER; empty: stored by an earlier release
 
     @property
     def location(self) -> str:
-        """The place and file where the certificate was seen. A source has one sighting per location."""
+        """The endpoint and file where the certificate was seen. A source has one record per location."""
         return f"{self.place} {self.file}" if self.place else f"{self.certificate} {self.file}"
 
     @property
@@ -93,32 +93,32 @@ class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
 
     @property
     def logged(self) -> bool:
-        """Whether a public log has it, which tells of each certificate once."""
+        """Whether the record comes from a Certificate Transparency log, which reports each certificate only once."""
         return "://" in self.place
 
     @property
     def served(self) -> bool:
-        """Whether clients get it there."""
+        """Whether clients get the certificate at this location."""
         return bool(self.place) and not self.logged
 
     @property
     def subject(self) -> str:
-        """What it shares with the certificates that replace it: people decide about all of these at once."""
+        """An ID that the certificate shares with its renewals, so that a user's decision applies to all of them."""
         return short(f"{self.issuer} {self.names}")
 
     def is_over(self, now: int) -> bool:
-        """Return whether nobody needs to know of it any more."""
+        """Return True if the certificate has not been seen for long, or has expired and is not served."""
         unseen = not self.logged and now - self.seen > _FADES
         return unseen or (self.ends < now and not self.served)
 
 
 def short(text: str) -> str:
-    """Return twelve characters that stand for a text."""
+    """Return a hash of twelve characters."""
     return b64(hashlib.blake2b(text.encode(errors="replace"), digest_size=9).digest())
 
 
 def source_of(owner: str, by: str) -> str:
-    """Return what the keys of all sightings of a source begin with, followed by a slash."""
+    """Return the key prefix of all records of a discovery source, without the trailing slash."""
     return f"{short(owner)}/{short(by)}"
 
 
@@ -141,108 +141,116 @@ def findings_in(content: PkiFile, now: datetime, file: str = "") -> Findings:
             ": import certificates that are still valid",
             "text",
         )
-    scan = any(one.place for one in leaves)
-    found = (
+    is_nmap_scan = any(leaf.place for leaf in leaves)
+    items = (
         Found(
-            certificate=one.certificate.public_bytes(Encoding.PEM).decode(),
-            place=one.place,
-            program=one.program,
-            file="" if scan else file,
+            certificate=leaf.certificate.public_bytes(Encoding.PEM).decode(),
+            place=leaf.place,
+            program=leaf.program,
+            file="" if is_nmap_scan else file,
         )
-        for one in leaves
+        for leaf in leaves
     )
-    return Findings(by="nmap" if scan else "files", found=tuple(found))
+    return Findings(by="nmap" if is_nmap_scan else "files", found=tuple(items))
 
 
 def read_findings(told: Findings, owner: str, now: int, reporter: str = "") -> Mapping[str, Sighting]:
-    """Return what was told by key, without what is over already. Raises InvalidRequest."""
+    """Return the discovered certificates of a report by key, without obsolete ones. Raises InvalidRequest."""
     if not told.by:
         raise InvalidRequest(
             "missing 'by' parameter: set it to the name of the scanner or host that found the certificates", "by"
         )
-    found = {}
-    for index, one in enumerate(told.found):
-        where = f"found/{index}/certificate"
-        leaf = next(certificates_in(one.certificate), None)
+    by_key = {}
+    for index, item in enumerate(told.found):
+        field = f"found/{index}/certificate"
+        leaf = next(certificates_in(item.certificate), None)
         if leaf is None:
             raise InvalidRequest(
-                f"'{where}' is not a certificate in PEM format: "
+                f"'{field}' is not a certificate in PEM format: "
                 "send the text from BEGIN CERTIFICATE to END CERTIFICATE",
-                where,
+                field,
             )
-        sighting = Sighting(
+        discovered = Sighting(
             **facts_of(leaf),
             since=now,
             seen=now,
             by=told.by,
             owner=owner,
-            place=one.place,
-            file=one.file,
-            program=one.program,
+            place=item.place,
+            file=item.file,
+            program=item.program,
             reporter=reporter,
         )
-        if not sighting.is_over(now):
-            found[sighting.key] = sighting
-    return found
+        if not discovered.is_over(now):
+            by_key[discovered.key] = discovered
+    return by_key
 
 
 def facts_of(leaf: x509.Certificate) -> dict[str, Any]:
-    """Return what a sighting says about a certificate, however odd that is."""
-    begins, ends = (int(at.timestamp()) for at in (leaf.not_valid_before_utc, leaf.not_valid_after_utc))
-    called = (leaf.issuer.get_attributes_for_oid(one) for one in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME))
-    issuer = next((str(found[0].value) for found in called if found), leaf.issuer.rfc4514_string())
+    """Return the fields of a DiscoveredCertificate that come from the certificate, even if that is unusual."""
+    begins = int(leaf.not_valid_before_utc.timestamp())
+    ends = int(leaf.not_valid_after_utc.timestamp())
+    candidates = (leaf.issuer.get_attributes_for_oid(oid) for oid in (NameOID.ORGANIZATION_NAME, NameOID.COMMON_NAME))
+    issuer = next((str(attributes[0].value) for attributes in candidates if attributes), leaf.issuer.rfc4514_string())
     try:
-        kind = encryption(leaf.public_key())
+        key_algorithm = encryption(leaf.public_key())
     except (ValueError, UnsupportedAlgorithm):
-        kind = encryption(None)
+        key_algorithm = encryption(None)
     identity = (leaf.issuer.public_bytes(), leaf.subject.public_bytes(), leaf.serial_number, begins, ends)
     return {
         "certificate": short(repr(identity)),
         "names": safe_names(names_of(leaf)),
         "serial": f"{leaf.serial_number:x}",
         "issuer": safe_text(issuer),
-        "encryption": kind,
+        "encryption": key_algorithm,
         "begins": begins,
         "ends": ends,
     }
 
 
 def names_of(leaf: x509.Certificate) -> Sequence[str]:
-    """Return the names of a certificate; if it has none, what else it is called by."""
+    """Return the SANs of a certificate; without any, its common name, subject or serial number."""
     try:
         alternatives = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        names = [str(one.value).lower() for one in alternatives if isinstance(one, x509.DNSName | x509.IPAddress)]
+        names = [str(name.value).lower() for name in alternatives if isinstance(name, x509.DNSName | x509.IPAddress)]
     except (x509.ExtensionNotFound, ValueError):
         names = []
-    common = (str(one.value) for one in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME))
-    return names or [next(common, leaf.subject.rfc4514_string()) or f"serial number {leaf.serial_number:x}"]
+    common_names = (str(attribute.value) for attribute in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME))
+    return names or [next(common_names, leaf.subject.rfc4514_string()) or f"serial number {leaf.serial_number:x}"]
 
 
 def safe_names(names: Sequence[str]) -> str:
-    """Return names as a sighting has them: sorted, and only so many as there is room for."""
-    text = ",".join(sorted({"".join(c for c in one if c.isprintable() and c != ",") for one in names}))
-    return text if len(text) <= LONGEST_NAMES else text[:LONGEST_NAMES].rpartition(",")[0] or text[:LONGEST_NAMES]
+    """Return names sorted, sanitized and comma-separated. Names beyond the length limit are dropped."""
+    text = ",".join(
+        sorted(
+            {"".join(character for character in name if character.isprintable() and character != ",") for name in names}
+        )
+    )
+    if len(text) <= LONGEST_NAMES:
+        return text
+    truncated = text[:LONGEST_NAMES]
+    return truncated.rpartition(",")[0] or truncated
 
 
 def read_sighting(_: str, text: bytes) -> Sighting:
-    """Parse what a node has written. Most of its texts are in memory already."""
-    one = msgspec.json.decode(text, type=Sighting)
+    """Decode an entry of the shared map. Frequently repeated strings are interned to save memory."""
+    discovered = msgspec.json.decode(text, type=Sighting)
     for name in _REPEATED:
-        msgspec.structs.force_setattr(one, name, intern(getattr(one, name)))
-    return one
+        msgspec.structs.force_setattr(discovered, name, intern(getattr(discovered, name)))
+    return discovered
 
 
 class Verdict(enum.StrEnum):
-    """What a certificate is to this server."""
+    """The relation of a discovered certificate to the certificates that this server manages."""
 
     UNKNOWN = "unknown"
-    OLD = "old"  # ours, but there is a newer one, and clients still get this one
-    KNOWN = "known"  # somebody has said to leave it
+    OLD = "old"  # managed and renewed, but clients still get this older certificate
+    KNOWN = "known"  # a user has chosen to ignore it
     OURS = "ours"
 
 
 class Left(msgspec.Struct, frozen=True, kw_only=True):
-    """Somebody's word that a certificate is known, and to be left alone `until` then (Unix seconds)."""
+    """A user's decision to ignore a discovered certificate until a time (Unix seconds)."""
 
     why: str
     by: str
@@ -263,7 +271,7 @@ def successor_of(sighting: Sighting, candidates: Iterable[Certificate]) -> Certi
     }
     successors: dict[str, CertificateFacts] = {}
     for name in discovered.names:
-        for_name = {key: facts for key, facts in managed.items() if replaces(facts, discovered, name)}
+        for_name = {key: candidate for key, candidate in managed.items() if replaces(candidate, discovered, name)}
         if not for_name:
             return None
         successors |= for_name
@@ -272,7 +280,7 @@ def successor_of(sighting: Sighting, candidates: Iterable[Certificate]) -> Certi
 
 
 def _facts(names: Iterable[str], key_type: str, begins: int) -> CertificateFacts:
-    """Return the facts that succession depends on. It depends neither on identity nor on expiry."""
+    """Return the properties that decide succession, which depends neither on identity nor on expiry."""
     start = datetime.fromtimestamp(min(max(begins, 0), _LATEST_TIMESTAMP), UTC)
     return CertificateFacts(b"", "", frozenset(names), key_type, begins=start, ends=start)
 
@@ -280,16 +288,18 @@ def _facts(names: Iterable[str], key_type: str, begins: int) -> CertificateFacts
 def judge(
     seen: Sequence[Sighting], same: Certificate | None, newer: Certificate | None, left: Left | None, now: int
 ) -> Verdict:
-    """Return what a certificate is, by all that was seen of it.
+    """Return the status of a certificate, given all of its discovery records.
 
-    `same` is the record that it exists because of; `newer` is its successor (`successor_of`).
-    What a log has needs more proof: anybody can get a certificate, but not have our hosts show it.
+    `origin` is the managed record for which it was issued; `successor` comes from `find_managed_successor`. A CT log
+    entry alone needs more proof: an outsider can get a certificate, but can't make our hosts serve it.
     """
-    served = [one.seen for one in seen if one.served]
-    ours = same or (newer if served or not any(one.logged for one in seen) else None)
-    if ours is not None:
-        current = same is not None and same.serial.lower().lstrip("0") == seen[0].serial
-        grace_end = min(ours.issued_at // 1000 + DAY, seen[0].ends)  # hosts get a day, unless it expires earlier
-        late = bool(served) and max(served) > grace_end
-        return Verdict.OLD if late and not current else Verdict.OURS
+    served_times = [record.seen for record in seen if record.served]
+    managed = same
+    if not managed and (served_times or not any(record.logged for record in seen)):
+        managed = newer
+    if managed is not None:
+        is_current = same is not None and same.serial.lower().lstrip("0") == seen[0].serial
+        grace_end = min(managed.issued_at // 1000 + DAY, seen[0].ends)  # hosts get a day, or until the expiry
+        is_served_late = bool(served_times) and max(served_times) > grace_end
+        return Verdict.OLD if is_served_late and not is_current else Verdict.OURS
     return Verdict.KNOWN if left is not None and left.until > now else Verdict.UNKNOWN

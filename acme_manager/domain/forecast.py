@@ -1,8 +1,8 @@
-"""When visitors see the first error if nobody does anything. Pure. Times are in Unix seconds.
+"""Forecasts when clients will get the first TLS error if no operator acts. Times are in Unix seconds.
 
-Until a renewed certificate is served, much has to work: storage, a CA, the agent of a host, its token. Whatever doesn't
-work now, or ends at a known time, is an obstacle. Most go away by themselves, but a forecast counts on none of that: it
-may name a time that is too early, never one that is too late. What begins later, nobody can foresee.
+Serving a renewed certificate depends on storage, a CA, the host's agent and its token. Each of these that fails now, or
+ends at a known time, is an obstacle. Most obstacles clear automatically, but the forecast does not assume that: it may
+be too early, but never too late. Failures that start later can't be foreseen.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from acme_manager.domain.rate_limits import Limit
 NEVER = math.inf
 HORIZON = 90 * 86400.0
 """How far a forecast looks ahead."""
-_AGE = 2 / 3  # of its life: certificates are renewed at that age at the latest, unless a setting says otherwise
-MOST_SLACK = 12 * 3600.0  # for an order and its delivery, with a failure on the way
+_AGE = 2 / 3  # of the lifetime: the latest age for renewal, unless a setting says otherwise
+MOST_SLACK = 12 * 3600.0  # for an order and its deployment, including one failure
 
 
 class Term(msgspec.Struct, frozen=True, gc=False):
-    """A certificate that is served until it `expires`, and renewed when it is `due`; `life` is that of the next."""
+    """When a certificate `expires` and is `due` for renewal, and the lifetime of the next certificate."""
 
     expires: float
     due: float
@@ -35,31 +35,31 @@ class Term(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def slack(self) -> float:
-        """The time for an order and its delivery."""
+        """The seconds that an order and its deployment may take."""
         return min(MOST_SLACK, self.life / 20)
 
     @property
     def age(self) -> float:
-        """The age at which the next one is renewed."""
+        """The age, in seconds, at which the next certificate is renewed."""
         return max(_AGE, 1 - (self.expires - self.due) / self.life) * self.life
 
     def lasts(self, works: float, now: float) -> float:
-        """Return when it, or one that follows it, has expired: NEVER, if that is beyond the horizon.
+        """Return when the certificate or its last successor expires; NEVER if that is beyond the horizon.
 
-        Orders and deliveries work until `works`, and never again.
+        Orders and deployments are assumed to work until `works_until`, and never again.
         """
         end = self.expires
         due = max(self.due, now)
         if due + self.slack < min(works, end):
-            # Later renewals come at a similar age, but nobody knows on which day.
+            # Later renewals happen at a similar age, but the exact day is unknown.
             end = max(due + self.life, works + self.life - self.age - self.slack)
         return end if end < now + HORIZON else NEVER
 
 
 class Kept(NamedTuple):
-    """A certificate, when it expires, when it is renewed, from when on that is `late`, and whether it is seen served.
+    """A certificate with its expiry, its renewal time, when that is overdue (`late`), and if it was `seen` served.
 
-    It expires NEVER if nobody can read when. It is late from the beginning (0) if no renewal is planned.
+    `expires` is NEVER if the expiry can't be read. `late` is 0 if no renewal is planned.
     """
 
     certificate: Certificate
@@ -70,11 +70,11 @@ class Kept(NamedTuple):
 
 
 class Outage(msgspec.Struct, frozen=True, kw_only=True):
-    """What visitors see from a time on: a certificate, by its key, that has expired, is revoked or is not served.
+    """The time from which clients get errors, because a certificate has expired, is revoked or is not served.
 
-    `obstacle` is the key of the problem that leads to it (Trouble.key); empty: the certificate has one of its own.
-    `host` is there if only that host is concerned. If `crl_issuer` is set, `certificate` is empty: that issuer's CRL
-    expires on the host, whose services then refuse all clients.
+    `certificate` is the certificate's key. `obstacle` is the key of the alert that leads to the outage; empty if the
+    certificate itself has a problem. `host` is set if only that host is affected. If `crl_issuer` is set, `certificate`
+    is empty: that issuer's CRL expires on the host, whose services then refuse all clients.
     """
 
     at: float
@@ -85,9 +85,9 @@ class Outage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):
-    """The first outage, if any is to be expected, and when obstacles and certificates lead to one, by their keys.
+    """The first predicted outage, if any, and the first outage time by key of obstacle and of certificate.
 
-    Nobody has lately seen the `unseen` certificates served.
+    `unseen` is the number of certificates whose deployment has not been verified recently.
     """
 
     at: float
@@ -97,22 +97,24 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     unseen: int = 0
 
     def by(self, obstacles: Iterable[str] = (), certificates: Iterable[str] = ()) -> datetime | None:
-        """Return when the first of these leads to an outage; None if none does, as far as one can see."""
-        known = [self.obstacles.get(one, NEVER) for one in obstacles]
-        at = min([*known, *(self.certificates.get(one, NEVER) for one in certificates)], default=NEVER)
-        return None if at == NEVER else datetime.fromtimestamp(at, UTC)
+        """Return when the first of these obstacles or certificates causes an outage; None if none is predicted to."""
+        obstacle_times = [self.obstacles.get(key, NEVER) for key in obstacles]
+        earliest = min([*obstacle_times, *(self.certificates.get(key, NEVER) for key in certificates)], default=NEVER)
+        return None if earliest == NEVER else datetime.fromtimestamp(earliest, UTC)
 
     @classmethod
     def of(cls, at: float, outages: Iterable[Outage], unseen: int) -> Forecast:
-        """Sum up all outages that are to be expected."""
+        """Summarize the predicted outages."""
         first = None
         obstacles = dict[str, float]()
         certificates = dict[str, float]()
-        for one in outages:
-            if first is None or one.at < first.at:
-                first = one
-            found, key = (obstacles, one.obstacle) if one.obstacle else (certificates, one.certificate)
-            found[key] = min(one.at, found.get(key, NEVER))
+        for outage in outages:
+            if first is None or outage.at < first.at:
+                first = outage
+            if outage.obstacle:
+                obstacles[outage.obstacle] = min(outage.at, obstacles.get(outage.obstacle, NEVER))
+            else:
+                certificates[outage.certificate] = min(outage.at, certificates.get(outage.certificate, NEVER))
         return cls(at=at, first=first, obstacles=obstacles, certificates=certificates, unseen=unseen)
 
 
@@ -121,33 +123,34 @@ NOTHING = Forecast(at=0.0)
 
 
 def order_times(terms: Sequence[Term], limit: Limit, full: float, begin: float) -> Iterator[tuple[float, float, int]]:
-    """Yield for each order its time, when visitors see an error because it is late (or NEVER), and its term's number.
+    """Yield for each order its time, the outage time if it is too late (else NEVER), and the index of its cycle.
 
-    The most urgent comes first, as in services/runtime/queues.py, and each is due again some time later: so this
-    never ends. `full` is when nothing of the limit is used any more, and the CA takes no orders before `begin`.
+    The most urgent order comes first, as in services/runtime/queues.py. Each certificate becomes due again later, so
+    the iterator is infinite. `full_at` is when the rate limit's bucket is full again. The CA accepts no orders before
+    `start_at`.
     """
     interval = limit.interval.total_seconds()
     lag = limit.lag.total_seconds()
-    room = max(0.0, interval * (limit.count * (1 - KEPT_FOR_PEOPLE) - 1))
-    coming = [(term.due, term.expires, number) for number, term in enumerate(terms)]
-    heapify(coming)
+    burst_seconds = max(0.0, interval * (limit.count * (1 - KEPT_FOR_PEOPLE) - 1))
+    upcoming = [(cycle.due, cycle.expires, index) for index, cycle in enumerate(terms)]
+    heapify(upcoming)
     waiting = list[tuple[float, int]]()
     at = begin
-    while coming or waiting:
-        at = max(at, full - room, 0.0 if waiting else coming[0][0])
-        while coming and coming[0][0] <= at:
-            _, expires, number = heappop(coming)
-            heappush(waiting, (expires, number))
-        expires, number = heappop(waiting)
-        term = terms[number]
-        yield at, expires if at + term.slack > expires else NEVER, number
+    while upcoming or waiting:
+        at = max(at, full - burst_seconds, 0.0 if waiting else upcoming[0][0])
+        while upcoming and upcoming[0][0] <= at:
+            _, expires, index = heappop(upcoming)
+            heappush(waiting, (expires, index))
+        expires, index = heappop(waiting)
+        cycle = terms[index]
+        yield at, expires if at + cycle.slack > expires else NEVER, index
         full = max(full, at + lag) + interval
-        heappush(coming, (at + term.age, at + term.life, number))
+        heappush(upcoming, (at + cycle.age, at + cycle.life, index))
 
 
 def has_room(number: int, shortest: float, limit: Limit) -> bool:
-    """Return whether none of so many renewals can be late, even if all are due at once: most limits are that high.
+    """Return True if no renewal can be late, even if all are due at once. Most rate limits are that high.
 
-    Each of them has at least the `shortest` time until its certificate expires.
+    Each certificate has at least `min_seconds_to_expiry` left.
     """
     return limit.interval.total_seconds() * (number + limit.count) + MOST_SLACK < shortest

@@ -1,47 +1,47 @@
-"""Versions of what nodes store and share, so that nodes of different releases can run side by side.
+"""Format versions of stored and shared data, so that nodes of different releases can run side by side.
 
-A node says which version it reads (`ring/member_registry.py`). Once every node reads a newer one, the leader notes that
-in storage for good (`ring/storage_guard/identity.py`), and from then on it is written: `Cluster.format` tells. Older
-forms are read for ever.
+Each node announces the newest version that it can read (`ring/member_registry.py`). Once all nodes can read a newer
+version, the leader records that permanently in storage (`ring/storage_guard/identity.py`). From then on that version is
+written; `Cluster.format` returns it. Older versions stay readable forever.
 
-| version | is |
+| version | change |
 |---|---|
 | 1 | the records, messages and files of the first release |
-| 2 | long lists in records are one JSON text, since OpenBao limits the strings in one; orders have nothing twice |
-| 3 | nothing but its own field has a private key: nodes refuse keys that people paste into other texts |
-| 4 | records of tokens have `limits_reading`; older nodes can read them, but as leaders they would drop it |
-| 5 | certificates can belong to ACME clients (`acme_account`): as leaders, older nodes would renew them |
-| 6 | leaders write the fence record again and again, and stop if they can't: others may rely on that to take over |
-| 7 | tokens and entries of the audit log have a `purpose`; older nodes can read them, but as leaders would drop it |
-| 8 | certificates can move to another issuer (`moved_to`): as leaders, older nodes would renew them at the old one |
-| 9 | nothing: no release has used this number |
-| 10 | leaders keep a picture of all certificates, and note each that changes from then on; older nodes would not |
-| 11 | tokens say when they were made, and can have a `renewal`: older nodes know only one secret of each |
-| 11 | certificates say what their ACME client has replaced by them (`acme_replaces`), and that they were revoked |
-| 11 | a deletion that revokes is noted in storage before the CA is asked; older leaders would not finish it |
-| 11 | storage says which API keys were replaced by which; older nodes go by their own file |
-| 11 | ended sessions and counts of limits are in storage, and times in reports of hosts; older nodes ignore them |
-| 11 | what commands and nodes that don't lead leave for the audit log: older leaders leave it to the next one |
-| 11 | nodes tell each other who comes to them without TLS; older nodes do without |
-| 11 | records of certificates have all others that exist because of them: as leaders, older nodes would drop these |
-| 11 | what waits for a date says when that was determined, and nodes what their clocks show; older nodes do without |
-| 11 | nodes tell each other which keys were revoked because others know them; older nodes certify them again |
-| 11 | our accounts at CAs say what they are for, and have others beside them; older nodes would drop these |
-| 12 | messages know which of an address's targets lack them, and when to try again; older leaders forget that |
-| 12 | reports of hosts say which services can't be seen, and why; older nodes do without |
-| 12 | reports of hosts say what their configuration lists; without that, agents delete as earlier ones did |
-| 12 | reports of destinations say when people wanted another delivery; older nodes do without |
-| 12 | reports of hosts say when they were set back, as those of two machines with one name are; older nodes forget it |
-| 12 | nodes say which cluster they are in; older nodes take those of another cluster for their own |
-| 13 | reports of hosts say whose tokens they came with; older nodes forget it |
-| 13 | CSRs of certificates can have a wrong version, as old clients write it; older leaders would stop at them |
-| 14 | owners can be teams, with limits that older leaders would not heed |
-| 15 | bulk actions can change the type of keys, and take days: older leaders would replace all at once, as before |
-| 16 | tokens can have the scope `report`, and what they tell is in storage; older nodes can't read such tokens |
-| 16 | a revocation for an ACME client is noted in storage before the CA is asked; older leaders ignore that |
+| 2 | long lists are one JSON string, since OpenBao limits the strings in a record; orders have no duplicate data |
+| 3 | private keys occur only in their own field: nodes refuse keys that are pasted into other fields |
+| 4 | tokens have `limits_reading`; older nodes can read such tokens, but older leaders would drop the field |
+| 5 | certificates can belong to ACME clients (`acme_account`); older leaders would renew these certificates |
+| 6 | leaders rewrite the fence record periodically, and stop if they can't; other nodes rely on this to take over |
+| 7 | tokens and audit entries have a `purpose`; older nodes can read them, but older leaders would drop the field |
+| 8 | certificates can move to another issuer (`moved_to`); older leaders would renew them at the old issuer |
+| 9 | unused |
+| 10 | leaders keep an index snapshot of all certificates, and log each later change; older leaders would not |
+| 11 | tokens record their creation time, and can have a `renewal`; older nodes know only one secret per token |
+| 11 | certificates record which certificate their ACME client replaced (`acme_replaces`), and their revocation |
+| 11 | a deletion with revocation is stored before the CA is asked; older leaders would not finish it |
+| 11 | storage records the rotation of API keys; older nodes use their own file |
+| 11 | storage has ended sessions, rate limit counters and the times in host reports; older nodes ignore them |
+| 11 | commands and followers queue audit entries; older leaders leave these to the next leader |
+| 11 | nodes share which callers connect without TLS; older nodes work without this |
+| 11 | certificate records list the other certificates that were issued for them; older leaders would drop the list |
+| 11 | deadlines record when they were set, and nodes share their clock time; older nodes work without this |
+| 11 | nodes share which keys were revoked as compromised; older nodes certify these keys again |
+| 11 | accounts at CAs record their purpose, and can have sibling accounts; older nodes would drop these |
+| 12 | notification state has the targets that missed a notification, and retry times; older leaders forget this |
+| 12 | host reports list the services that can't be verified, and why; older nodes work without this |
+| 12 | host reports mark the configured certificates; without this, agents delete as earlier agents did |
+| 12 | destination reports record when a redelivery was requested; older nodes work without this |
+| 12 | host reports record rollbacks, which two machines with one name cause; older nodes forget this |
+| 12 | nodes announce their cluster; older nodes mistake nodes of another cluster for their own |
+| 13 | host reports record whose tokens sent them; older nodes forget this |
+| 13 | stored CSRs can have the wrong version that old clients write; older leaders would stop at these CSRs |
+| 14 | owners can be teams, with limits that older leaders would not enforce |
+| 15 | bulk operations can change the key type, and take days; older leaders would replace all at once, as before |
+| 16 | tokens can have the scope `report`, and their discoveries are stored; older nodes can't read such tokens |
+| 16 | a revocation for an ACME client is stored before the CA is asked; older leaders ignore that record |
 | 16 | certificates can be found by their SHA-256 fingerprint (`leaf_sha256`); older leaders drop it with each change |
 | 17 | tokens record who created them (`created_by`); older leaders would drop that when a token is renewed |
-| 17 | reports of hosts list their CRLs; older nodes ignore the list, and agents send it again within an hour |
+| 17 | host reports list their CRLs; older nodes ignore the list, and agents send it again within an hour |
 | 17 | operations can require a new key for any reason (`new_key`); older leaders would renew with the same key |
 | 17 | CRLs of private CAs can have additional entries, and roots can be retired; older nodes would serve neither |
 | 17 | certificates can keep their key at renewals (`reuse_key`); older leaders would drop that, and replace the key |
@@ -83,4 +83,7 @@ TOKEN_LIFETIMES = 17
 NEWEST = 17
 
 RECORD_OWNER = ".acme-manager"
-"""The `owner` of our records that are no certificates: the Go original's clean-up reads each as one, which needs it."""
+"""The `owner` of records other than certificates.
+
+The Go original's cleanup reads all as certificates, and needs one.
+"""

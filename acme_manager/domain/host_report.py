@@ -1,4 +1,4 @@
-"""A host's report about the certificates installed on it, and those that its services show."""
+"""An agent's report about the certificates that are installed on a host, and that the host's services serve."""
 
 from __future__ import annotations
 
@@ -16,10 +16,8 @@ from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.runbook import runbook
 from acme_manager.errors import Complaint, InvalidRequest, raise_if_any
 
-# the latter in characters
 MOST_CERTIFICATES = 1000
 LONGEST_WHY = 500
-# likewise
 MOST_FOREIGN = 100
 LONGEST_NAMES = 1000
 MOST_UNDONE = 10
@@ -51,12 +49,12 @@ class Served:
 
     @property
     def shown(self) -> bool:
-        """Whether it showed a certificate that it got from here."""
+        """Whether the service presented a certificate that came from this server."""
         return self.ok or bool(self.serial or self.fingerprint)
 
     @property
     def end(self) -> datetime | None:
-        """When what it showed expires, as far as that is known."""
+        """When the presented certificate expires; None if unknown."""
         return datetime.fromisoformat(self.not_after) if self.not_after else None
 
 
@@ -129,7 +127,7 @@ class Report:
 
     @property
     def facts(self) -> Facts:
-        """What it says, without the times of its checks, to tell whether anything has changed."""
+        """The contents without the times of probes, to detect whether a report has changed."""
         certificates = tuple(map(_without_time, self.certificates))
         return self.host, self.version, self.redelivers, certificates, self.foreign, self.undone, self.crls
 
@@ -148,47 +146,47 @@ def report_to_json(report: Report) -> dict[str, Any]:
 
 
 def check_host(host: str) -> None:
-    """Raise InvalidRequest unless it can be the name of a host."""
+    """Raise InvalidRequest if the host name is invalid."""
     if not _HOST.fullmatch(host):
         raise InvalidRequest(_NOT_A_HOST, "host")
 
 
 def check_report(report: Report) -> None:
-    """Raise InvalidRequest with all errors."""
-    complaints: list[Complaint] = []
+    """Raise InvalidRequest with all validation errors of the report, if it has any."""
+    errors: list[Complaint] = []
     if not _HOST.fullmatch(report.host):
-        complaints.append(Complaint("host", _NOT_A_HOST))
-    complaints += _texts("", {"version": report.version})
+        errors.append(Complaint("host", _NOT_A_HOST))
+    errors += _texts("", {"version": report.version})
     if len(report.certificates) > MOST_CERTIFICATES:
-        found = len(report.certificates)
-        complaints.append(
-            Complaint("certificates", f"'certificates' has {found} elements; at most {MOST_CERTIFICATES} are allowed")
+        count = len(report.certificates)
+        errors.append(
+            Complaint("certificates", f"'certificates' has {count} elements; at most {MOST_CERTIFICATES} are allowed")
         )
     else:
-        for index, one in enumerate(report.certificates):
-            complaints += _check(one, f"certificates/{index}/")
+        for index, installed in enumerate(report.certificates):
+            errors += _check(installed, f"certificates/{index}/")
     if len(report.foreign) > MOST_FOREIGN:
-        complaints.append(
+        errors.append(
             Complaint(
                 "foreign",
                 f"'foreign' has more than {MOST_FOREIGN} elements: an agent's report may list at most "
                 f"{MOST_FOREIGN} unmanaged certificates, so send fewer",
             )
         )
-    for index, other in enumerate(report.foreign[:MOST_FOREIGN]):
-        complaints += _texts(f"foreign/{index}/", attrs.asdict(other))
+    for index, unmanaged in enumerate(report.foreign[:MOST_FOREIGN]):
+        errors += _texts(f"foreign/{index}/", attrs.asdict(unmanaged))
     if len(report.undone) > MOST_UNDONE:
-        complaints.append(
+        errors.append(
             Complaint(
                 "undone",
                 f"'undone' has more than {MOST_UNDONE} elements: an agent's report may list at most "
                 f"{MOST_UNDONE} rolled-back installations, so send fewer",
             )
         )
-    for index, why in enumerate(report.undone[:MOST_UNDONE]):
-        complaints += _texts(f"undone/{index}/", {"why": why})
+    for index, reason in enumerate(report.undone[:MOST_UNDONE]):
+        errors += _texts(f"undone/{index}/", {"why": reason})
     if len(report.crls) > MAX_CRLS:
-        complaints.append(
+        errors.append(
             Complaint(
                 "crls",
                 f"'crls' has more than {MAX_CRLS} elements: an agent's report may list at most {MAX_CRLS} "
@@ -196,8 +194,8 @@ def check_report(report: Report) -> None:
             )
         )
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
-        complaints += _check_crl(crl, f"crls/{index}/")
-    raise_if_any(complaints)
+        errors += _check_crl(crl, f"crls/{index}/")
+    raise_if_any(errors)
 
 
 def _check_crl(crl: InstalledCrl, where: str) -> Iterable[Complaint]:
@@ -223,9 +221,9 @@ def _check(installed: Installed, where: str) -> Iterable[Complaint]:
 
 def _texts(where: str, texts: Mapping[str, str]) -> Iterable[Complaint]:
     for field, text in texts.items():
-        longest = {"why": LONGEST_WHY, "unseen": LONGEST_WHY, "names": LONGEST_NAMES}.get(field, _LONGEST)
-        if len(text) > longest or not text.isprintable():
-            yield Complaint(where + field, f"'{where}{field}' must have at most {longest} printable characters")
+        max_length = {"why": LONGEST_WHY, "unseen": LONGEST_WHY, "names": LONGEST_NAMES}.get(field, _LONGEST)
+        if len(text) > max_length or not text.isprintable():
+            yield Complaint(where + field, f"'{where}{field}' must have at most {max_length} printable characters")
         elif text and field in _TIMES and not _is_time(text):
             yield Complaint(where + field, f"'{where}{field}' must be a time like '2026-11-24T12:00:00Z' (RFC 3339)")
 
@@ -239,26 +237,35 @@ def _is_time(text: str) -> bool:
 
 def _without_time(installed: Installed) -> tuple[object, ...]:
     # Written out, because a host may have a thousand certificates.
-    one = installed
     served = installed.served
-    shown = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
-    version = one.fingerprint, one.serial, one.installed_at
-    return one.issuer, one.domain, one.name, version, one.check, shown, one.unseen, one.listed, one.keep_key
+    probe = None if served is None else (served.ok, served.why, served.serial, served.fingerprint)
+    version = installed.fingerprint, installed.serial, installed.installed_at
+    return (
+        installed.issuer,
+        installed.domain,
+        installed.name,
+        version,
+        installed.check,
+        probe,
+        installed.unseen,
+        installed.listed,
+        installed.keep_key,
+    )
 
 
 class HostUse(enum.StrEnum):
     """The deployment status of a certificate on a host, ordered from worst to best."""
 
     REFUSED = "refused"  # the delivery of the current certificate has failed
-    OLD_SERVED = "old_served"  # the current one is installed, but a service shows another
-    NOT_INSTALLED = "not_installed"  # an old one is
-    NOT_SERVED = "not_served"  # its service shows none, or one for other names
-    DELETED = "deleted"  # its service shows it, and this server has no such certificate
-    ARRIVING = "arriving"  # the current one is so new that the host may take a while
-    UNSEEN = "unseen"  # somebody should look whether the current one is in use, but can't, or has not done so for long
+    OLD_SERVED = "old_served"  # the current certificate is installed, but a service serves another
+    NOT_INSTALLED = "not_installed"  # an old certificate is installed
+    NOT_SERVED = "not_served"  # the service serves no certificate, or one for other names
+    DELETED = "deleted"  # the service serves a certificate that this server no longer has
+    ARRIVING = "arriving"  # the current certificate is so new that the host may still be deploying it
+    UNSEEN = "unseen"  # the deployment should be verified, but can't be, or has not been for long
     GONE = "gone"  # this server has no such certificate
-    INSTALLED = "installed"  # the current one is, and no service that anybody knows of shows it
-    CURRENT = "current"  # its service shows it
+    INSTALLED = "installed"  # the current certificate is installed, but no known service serves it
+    CURRENT = "current"  # the service serves the current certificate
 
     @property
     def old(self) -> bool:
@@ -267,10 +274,10 @@ class HostUse(enum.StrEnum):
 
     @property
     def wrong(self) -> bool:
-        """Whether somebody should look into it."""
+        """Whether an operator should investigate."""
         return self.old or self is HostUse.NOT_SERVED
 
 
 def advice_on(uses: Collection[HostUse]) -> str:
-    """Return what to do about hosts that use a certificate, or several, in these ways."""
-    return " ".join(runbook()[use].advice for use in HostUse if use.wrong and use in uses)
+    """Return the runbook advice for hosts with these deployment statuses."""
+    return " ".join(runbook()[status].advice for status in HostUse if status.wrong and status in uses)

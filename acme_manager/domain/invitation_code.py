@@ -1,7 +1,7 @@
-"""Codes that let a further node or host in, once.
+"""Single-use codes with which a node joins the cluster, or a host enrolls.
 
-A code has 120 random bits, so nobody can find it by trying. A node's code also encrypts what that node needs, although
-anyone on the way may have the text.
+A code has 120 random bits, so it can't be guessed. A node's code also encrypts the data that the node needs, because
+the ciphertext may be intercepted.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from acme_manager.errors import InvalidRequest
 
-_LENGTH = 15  # bytes
-_ALIKE = str.maketrans("018", "olb")  # digits that no code has, and what they were meant to be
+_LENGTH = 15
+_ALIKE = str.maketrans("018", "olb")  # digits that no code has, mapped to the letters that they resemble
 _NONCE = bytes(12)  # each key encrypts one text
 
 
 class InvitationCode(msgspec.Struct, frozen=True):
-    """The code as people pass it on, in groups of four letters and digits."""
+    """A join code or enrollment token, in groups of four letters and digits."""
 
     text: str
 
@@ -36,7 +36,7 @@ class InvitationCode(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, text: str) -> InvitationCode:
-        """Read a code that somebody has typed. Raises InvalidRequest."""
+        """Parse a code that a user has typed. Raises InvalidRequest."""
         letters = re.sub(r"[\s-]", "", text).lower().translate(_ALIKE)
         if not re.fullmatch(r"[a-z2-7]{24}", letters):
             raise InvalidRequest(
@@ -49,20 +49,20 @@ class InvitationCode(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """The name of the text at the server, which does not reveal the code."""
+        """The ID under which the server stores a node's invitation. It does not reveal the code."""
         return self._derive("id")[:16].hex()
 
     @property
     def host_id(self) -> str:
-        """The same for the code of a host, which no node can use."""
+        """The ID of a host's enrollment token. It differs from `id`, so that no node can use the code."""
         return self._derive("host id")[:16].hex()
 
     def seal(self, content: bytes) -> str:
-        """Encrypt, and protect against changes."""
+        """Encrypt and authenticate the content, and return it in base64."""
         return base64.b64encode(AESGCM(self._derive("key")).encrypt(_NONCE, content, None)).decode()
 
     def open(self, sealed: str) -> bytes:
-        """Decrypt. Raises InvalidRequest if the text was changed on its way."""
+        """Decrypt the result of `encrypt`. Raises InvalidRequest if the ciphertext was altered."""
         try:
             return AESGCM(self._derive("key")).decrypt(_NONCE, base64.b64decode(sealed), None)
         except (InvalidTag, ValueError):

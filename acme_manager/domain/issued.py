@@ -1,8 +1,8 @@
-"""What exists: the certificates that CAs have issued, as facts that never change, whatever people want by now. Pure.
+"""The certificates that CAs have issued for a record. They never change, even if the record's settings do.
 
-A certificate exists until it has expired or its CA has revoked it, however often it has been renewed since. So the
-record of the current one has all others that exist because of it, and the shared map their serial numbers and dates
-(`Certificate.others`), by which every node finds them.
+A certificate is valid until it expires or its CA revokes it, however often it has been renewed since. The record of the
+current certificate therefore also stores its previous certificates. The shared map has their serial numbers and dates
+(`Certificate.others`), so that every node can find them.
 """
 
 from __future__ import annotations
@@ -21,49 +21,49 @@ from acme_manager.domain.sizes import KIB
 from acme_manager.domain.times import format_time, from_milliseconds, milliseconds
 
 ROOM = 64 * KIB
-"""The most that the others may take of a record: a client that orders each hour would fill it."""
+"""The share of a record for previous certificates. Without a limit, a client that orders hourly would fill it."""
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A certificate that exists, with what its revocation needs. Times are Unix milliseconds."""
+    """An issued certificate with the data that its revocation needs. Times are in Unix milliseconds."""
 
     serial: str
-    issuer: str  # the one that issued it
+    issuer: str  # the issuer that signed it
     fingerprint: str = ""
     issued_at: int
     expires_at: int
-    acme_account: str = ""  # as in Certificate, like the next one
+    acme_account: str = ""  # this and the next field are as in Certificate
     acme_replaces: str = ""
-    version: int  # of its record, which has its private key, if it is still there
+    version: int  # the record version with its private key, if that version still exists
     cert: str  # without its chain
 
     @classmethod
     def of(cls, stored: StoredCertificate, version: int) -> IssuedCertificate:
-        """Return the certificate that a version of a record is about. Raises ValueError if it has none."""
-        one = stored.certificate
-        facts = describe(stored.cert)
+        """Return the certificate in a version of a record. Raises ValueError if the version has none."""
+        metadata = stored.certificate
+        leaf = describe(stored.cert)
         return cls(
-            serial=facts.serial,
-            issuer=one.actual_issuer,
-            fingerprint=one.fingerprint,
-            issued_at=one.issued_at or milliseconds(facts.not_before),
-            expires_at=milliseconds(facts.not_after),
-            acme_account=one.acme_account,
-            acme_replaces=one.acme_replaces,
+            serial=leaf.serial,
+            issuer=metadata.actual_issuer,
+            fingerprint=metadata.fingerprint,
+            issued_at=metadata.issued_at or milliseconds(leaf.not_before),
+            expires_at=milliseconds(leaf.not_after),
+            acme_account=metadata.acme_account,
+            acme_replaces=metadata.acme_replaces,
             version=version,
             cert=split_chain(stored.cert)[0],
         )
 
     def as_stored(self, id: CertificateId) -> StoredCertificate:
-        """Return it as the record with that identity had it when it was the current one."""
-        names = [one.value for one in describe(self.cert).names]
+        """Rebuild the record with this ID as it was when this certificate was current."""
+        names = [identifier.value for identifier in describe(self.cert).names]
         domain = id.domain or names[0]
         certificate = Certificate(
             owner=id.owner,
             name=id.name,
             issuer=id.issuer or self.issuer,
             domain=domain,
-            san=",".join(one for one in names if one != domain),
+            san=",".join(name for name in names if name != domain),
             expires=_text(self.expires_at),
             fingerprint=self.fingerprint,
             serial=self.serial,
@@ -76,66 +76,76 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 def others_in(stored: StoredCertificate) -> Sequence[IssuedCertificate]:
-    """Return the others that a record has. Raises ValueError if somebody has edited them by hand."""
+    """Return the previous certificates in a stored record. Raises ValueError if a manual edit has damaged them."""
     return msgspec.json.decode(stored.issued, type=tuple[IssuedCertificate, ...]) if stored.issued else ()
 
 
 def with_others(
     stored: StoredCertificate, others: Iterable[IssuedCertificate]
 ) -> tuple[StoredCertificate, Sequence[IssuedCertificate]]:
-    """Return a record with these others, the latest first, and those for which it has no room."""
-    others = sorted(others, key=lambda it: -it.issued_at)
-    replaced = {stored.certificate.acme_replaces, *(one.acme_replaces for one in others)}
-    kept = list[IssuedCertificate]()
-    left = list[IssuedCertificate]()
+    """Return the record with these previous certificates, newest first, and the certificates that did not fit."""
+    others = sorted(others, key=lambda issued: -issued.issued_at)
+    replaced_serials = {stored.certificate.acme_replaces, *(issued.acme_replaces for issued in others)}
+    included = list[IssuedCertificate]()
+    overflow = list[IssuedCertificate]()
     size = 0
-    for one in others:
-        size += len(msgspec.json.encode(one)) + 1
-        (kept if size < ROOM else left).append(one)
-    known = ",".join(
-        f"{one.serial}:{one.issued_at}:{one.expires_at}{':replaced' if one.serial in replaced else ''}" for one in kept
+    for issued in others:
+        size += len(msgspec.json.encode(issued)) + 1
+        if size < ROOM:
+            included.append(issued)
+        else:
+            overflow.append(issued)
+    summary = ",".join(
+        f"{issued.serial}:{issued.issued_at}:{issued.expires_at}"
+        f"{':replaced' if issued.serial in replaced_serials else ''}"
+        for issued in included
     )
-    certificate = replace(stored.certificate, others=known)
-    return attrs.evolve(stored, certificate=certificate, issued=msgspec.json.encode(kept).decode()), left
+    certificate = replace(stored.certificate, others=summary)
+    return attrs.evolve(stored, certificate=certificate, issued=msgspec.json.encode(included).decode()), overflow
 
 
 class Other(msgspec.Struct, frozen=True, gc=False):
-    """What every node knows about a certificate that is not its record's current one. Times are Unix milliseconds."""
+    """The shared-map summary of a certificate that is no longer its record's current one.
+
+    Times are Unix milliseconds.
+    """
 
     serial: str
     issued_at: int
     expires_at: int
-    replaced: bool  # its ACME client has said so
+    replaced: bool  # its ACME client has declared it replaced
 
 
 def others_of(certificate: Certificate) -> Iterator[Other]:
-    """Yield the others that a record has. What was edited by hand, and can't be read, is left out."""
-    for one in filter(None, certificate.others.split(",")):
-        serial, issued, expires, *more = [*one.split(":"), "", ""]
+    """Yield the summaries of a record's previous certificates. Entries that a manual edit has damaged are skipped."""
+    for entry in filter(None, certificate.others.split(",")):
+        serial, issued, expires, *flags = [*entry.split(":"), "", ""]
         if issued.isdecimal() and expires.isdecimal():
-            yield Other(serial, int(issued), int(expires), replaced="replaced" in more)
+            yield Other(serial, int(issued), int(expires), replaced="replaced" in flags)
 
 
 def others_in_use(certificate: Certificate, now: int) -> AbstractSet[str]:
-    """Return the serial numbers of the others that a client may have: valid, and not said to be replaced."""
-    return {one.serial for one in others_of(certificate) if one.expires_at > now and not one.replaced}
+    """Return the serial numbers of previous certificates that are unexpired, and not declared replaced."""
+    return {
+        previous.serial for previous in others_of(certificate) if previous.expires_at > now and not previous.replaced
+    }
 
 
 def serials_of(certificate: Certificate) -> Sequence[str]:
-    """Return the serial numbers of all that exists because of a record, the current one first, without zeros before."""
-    found = (certificate.serial.lower().lstrip("0"), *(one.serial for one in others_of(certificate)))
-    return [one for one in found if one]
+    """Return the serial numbers of all certificates of a record, the current one first, without leading zeros."""
+    serials = (certificate.serial.lower().lstrip("0"), *(previous.serial for previous in others_of(certificate)))
+    return [serial for serial in serials if serial]
 
 
 def with_serial(certificate: Certificate, serial: str) -> Certificate:
-    """Return what a record says about one of its certificates: of others than the current one, only their dates."""
-    for one in others_of(certificate):
-        if one.serial == serial:
+    """Return a record's metadata for one of its certificates. Of previous certificates, only the dates are known."""
+    for previous in others_of(certificate):
+        if previous.serial == serial:
             return replace(
                 certificate,
                 serial=serial,
-                issued_at=one.issued_at,
-                expires=_text(one.expires_at),
+                issued_at=previous.issued_at,
+                expires=_text(previous.expires_at),
                 renewal_date="",
                 fingerprint="",
                 leaf_sha256="",
@@ -146,33 +156,35 @@ def with_serial(certificate: Certificate, serial: str) -> Certificate:
 
 
 class ClientOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """What tells which record an ACME client's order goes on with."""
+    """The properties of an ACME client's order that decide which certificate record it renews."""
 
     account: str
     names: AbstractSet[str]
-    key: str = ""  # `ECDSA` or `RSA`: people have one of each side by side; empty as long as there is no CSR
-    replaces: str = ""  # the serial number of what the client replaces by it, if it says so
+    key: str = ""  # `ECDSA` or `RSA`, which users keep side by side; empty until there is a CSR
+    replaces: str = ""  # the serial number that the client declares as replaced, if any
 
 
 def continued(
     order: ClientOrder, same_names: Iterable[Certificate], replaced: Certificate | None, now: int
 ) -> Certificate | None:
-    """Return the record that an order goes on with; None: it gets one of its own. Two are better than a wrong one.
+    """Return the record that an order renews; None if it needs a new record. A duplicate is better than a wrong match.
 
-    `replaced` is the record that has what the order replaces. With other names, or another kind of key, the order only
-    goes on with that if nobody else uses it. Clients often name a wrong one, and refusing that makes renewals fail.
+    `replaced` is the record with the certificate that the order replaces. With other names or another key algorithm,
+    the order renews that record only if no other client uses it. Clients often name a wrong certificate, and refusing
+    that would make renewals fail.
     """
-    for one in same_names:
-        if one.acme_account == order.account and order.key in {"", kind_of(one)}:
-            return one
+    for candidate in same_names:
+        if candidate.acme_account == order.account and order.key in {"", kind_of(candidate)}:
+            return candidate
     if replaced is None or replaced.acme_account != order.account:
         return None
-    alone = others_in_use(replaced, now) | {replaced.serial.lower().lstrip("0")} == {order.replaces}
-    return replaced if alone and order.names & names_at_once(replaced.domain, replaced.san) else None
+    serials_in_use = others_in_use(replaced, now) | {replaced.serial.lower().lstrip("0")}
+    is_only_user = serials_in_use == {order.replaces}
+    return replaced if is_only_user and order.names & names_at_once(replaced.domain, replaced.san) else None
 
 
 def kind_of(certificate: Certificate) -> str:
-    """Return what kind of key a certificate has, whatever its size."""
+    """Return the algorithm of a certificate's key without its size, such as `RSA`."""
     return certificate.encryption.partition("-")[0]
 
 

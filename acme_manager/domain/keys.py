@@ -1,7 +1,7 @@
 """Private keys, CSRs and the contents of certificates.
 
-Everything here is computation, without network access. Creating an RSA key can take seconds: run `make_key` in a thread
-for a type that is `slow` (the library lets other threads run in the meantime).
+This module only computes, without network access. Generating an RSA key can take seconds: run `generate_private_key` in
+a thread if the key type `is_slow` (the library lets other threads run in the meantime).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from acme_manager.util.pki_files import Kind, PkiFile
 E = TypeVar("E", bound=x509.ExtensionType)
 PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
 
-PIN = "sha256//"  # what a pinned key begins with
+PIN = "sha256//"  # of a public key pin
 SIGNS_CERTIFICATES = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -50,7 +50,7 @@ SIGNS_CERTIFICATES = x509.KeyUsage(
     encipher_only=False,
     decipher_only=False,
 )
-"""What the key of a CA is for."""
+"""The key usage of a CA certificate."""
 UNREADABLE_X509 = (
     ValueError,
     TypeError,
@@ -62,21 +62,21 @@ UNREADABLE_X509 = (
 _RSA_MINIMUM = 2048
 _WINDOWS_PRINCIPAL_NAME = x509.ObjectIdentifier("1.3.6.1.4.1.311.20.2.3")
 _CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
-_SMALL = 4096  # characters of a CSR, of which many can be remembered
-_BACKDATED = timedelta(days=3)  # by which CAs let certificates begin earlier, at most
+_SMALL = 4096  # shorter CSRs use the larger cache
+_BACKDATED = timedelta(days=3)  # of notBefore by CAs
 _LONGEST_COMMON_NAME = 64  # RFC 5280, appendix A.1: ub-common-name
 _EXTENSION_REQUESTS = (  # the attributes of a CSR that list extensions: of PKCS #9, and of Microsoft
     x509.ObjectIdentifier("1.2.840.113549.1.9.14"),
     x509.ObjectIdentifier("1.3.6.1.4.1.311.2.1.14"),
 )
 _SAN_OID_DER = bytes.fromhex("0603551d11")  # subjectAltName
-_HEADER = rb"0(?:[\0-\x7f]|\x81.|\x82..|\x83...)"  # of a sequence in DER
-_VERSION = re.compile(rb"\A(%b%b\x02\x01)(.)" % (_HEADER, _HEADER), re.DOTALL)  # of a CSR
+_HEADER = rb"0(?:[\0-\x7f]|\x81.|\x82..|\x83...)"
+_VERSION = re.compile(rb"\A(%b%b\x02\x01)(.)" % (_HEADER, _HEADER), re.DOTALL)
 _FIRST_BLOCK = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n?", re.DOTALL)
 
 
 class KeyType(enum.StrEnum):
-    """The types of keys that we create."""
+    """The types of keys that the server and the agent generate."""
 
     RSA2048 = "RSA2048"
     RSA3072 = "RSA3072"
@@ -86,7 +86,7 @@ class KeyType(enum.StrEnum):
 
     @property
     def slow(self) -> bool:
-        """Whether creating one takes long enough to block everything else."""
+        """Whether generating such a key takes long enough to block the event loop."""
         return self.startswith("RSA")
 
 
@@ -101,12 +101,12 @@ def parse_key_type(text: str) -> KeyType:
     try:
         return KeyType(text.upper())
     except ValueError:
-        known = ", ".join(KeyType)
-        raise InvalidRequest(f"invalid 'key_type' parameter: '{text}' is not one of {known}", "key_type") from None
+        choices = ", ".join(KeyType)
+        raise InvalidRequest(f"invalid 'key_type' parameter: '{text}' is not one of {choices}", "key_type") from None
 
 
 def make_key(key_type: KeyType) -> PrivateKey:
-    """Create a key; see `KeyType.slow`."""
+    """Generate a private key; see `KeyType.is_slow`."""
     if key_type.slow:
         return rsa.generate_private_key(65537, int(key_type.removeprefix("RSA")))
     return ec.generate_private_key(ec.SECP256R1() if key_type is KeyType.EC256 else ec.SECP384R1())
@@ -129,19 +129,25 @@ def read_private_key(pem: str) -> PrivateKeyTypes:
 
 def make_csr(key: PrivateKey, identifiers: Sequence[Identifier]) -> bytes:
     """Create a CSR in DER for these names. The common name is the first DNS name that is short enough."""
-    common = next(
-        (one.value for one in identifiers if one.type is IdentifierType.DNS and len(one.value) <= _LONGEST_COMMON_NAME),
+    subject_name = next(
+        (
+            identifier.value
+            for identifier in identifiers
+            if identifier.type is IdentifierType.DNS and len(identifier.value) <= _LONGEST_COMMON_NAME
+        ),
         None,
     )
-    subject = common_name(common) if common else x509.Name([])
-    names = x509.SubjectAlternativeName([general_name(one) for one in identifiers])
-    strong = isinstance(key, ec.EllipticCurvePrivateKey) and key.key_size > 256
-    builder = x509.CertificateSigningRequestBuilder(subject).add_extension(names, critical=not common)
-    return builder.sign(key, hashes.SHA384() if strong else hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+    subject = common_name(subject_name) if subject_name else x509.Name([])
+    names = x509.SubjectAlternativeName([general_name(identifier) for identifier in identifiers])
+    needs_sha384 = isinstance(key, ec.EllipticCurvePrivateKey) and key.key_size > 256
+    builder = x509.CertificateSigningRequestBuilder(subject).add_extension(names, critical=not subject_name)
+    return builder.sign(key, hashes.SHA384() if needs_sha384 else hashes.SHA256()).public_bytes(
+        serialization.Encoding.DER
+    )
 
 
 def general_name(identifier: Identifier) -> x509.GeneralName:
-    """Return a name as certificates have it."""
+    """Convert an identifier to a subject alternative name."""
     if identifier.type is IdentifierType.IP:
         return x509.IPAddress(ipaddress.ip_address(identifier.value))
     if identifier.type is IdentifierType.URI:
@@ -150,14 +156,14 @@ def general_name(identifier: Identifier) -> x509.GeneralName:
 
 
 def common_name(text: str) -> x509.Name:
-    """Return what a certificate calls its subject or issuer that has nothing but this name."""
+    """Return a distinguished name that consists only of this common name."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
 def for_tls(
     builder: x509.CertificateBuilder, names: Iterable[x509.GeneralName], signer: CertificateIssuerPublicKeyTypes
 ) -> x509.CertificateBuilder:
-    """Return the builder of a certificate that servers and clients show under these names, with its CA's public key."""
+    """Add the extensions of a TLS server and client certificate for these names. `signer` is the CA's public key."""
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     return (
         builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
@@ -169,11 +175,11 @@ def for_tls(
 
 @attrs.frozen(kw_only=True)
 class Csr:
-    """A CSR from a caller, with a valid signature and a strong key.
+    """A caller's CSR, with a valid signature and a strong key.
 
-    `names` has the common name first, then the alternative names in their order, without duplicates. `not_ascii` is one
-    that is written with other characters, which CAs refuse; empty if there is none. `key` is the type of its
-    key, with the size if there are several.
+    `names` has the common name first, then the alternative names in their order, without duplicates. `non_ascii_name`
+    is a name with non-ASCII characters, which CAs refuse; empty if there is none. `key` is the key's algorithm, with
+    its size if the algorithm has several.
     """
 
     der: bytes = attrs.field(repr=False)
@@ -189,19 +195,21 @@ class Csr:
 
 
 def parse_csr(text: str) -> Csr:
-    """Parse a PEM CSR in base64. Raises InvalidRequest, with the Go original's wording where it had one.
+    """Parse a base64-encoded PEM CSR. Raises InvalidRequest, with the Go original's wording where it had one.
 
-    Remembered, because one with many names takes 20 ms, and is parsed more than once: when it arrives, and when its
-    order is placed, after hundreds of others.
+    Results are cached: a CSR with many names takes 20 ms, and is parsed when it arrives and again when its order is
+    placed, after hundreds of other CSRs.
     """
-    return (_parse_small if len(text) < _SMALL else _parse_large)(text)
+    if len(text) < _SMALL:
+        return _parse_small(text)
+    return _parse_large(text)
 
 
 def read_csr(der: bytes) -> x509.CertificateSigningRequest:
-    """Read a CSR in DER, whatever its version. Raises ValueError.
+    """Load a DER CSR, whatever its version. Raises ValueError.
 
-    certbot wrote a wrong one before its release 1.29. CAs don't look at it, but the signature covers it: that of the
-    result is then not valid.
+    certbot wrote a wrong version before release 1.29, which CAs ignore. The version is corrected here, which
+    invalidates the signature of the result.
     """
     try:
         return x509.load_der_x509_csr(der)
@@ -224,30 +232,31 @@ def _parse_csr(text: str) -> Csr:
     try:
         der = _der_of(pem)
         request = read_csr(der)
-        key, signed = request.public_key(), request.is_signature_valid or has_wrong_version(der)
-        common_name, written = _names_in(request)
+        key = request.public_key()
+        signed = request.is_signature_valid or has_wrong_version(der)
+        subject_name, spellings = _names_in(request)
     except UNREADABLE_X509 as error:
         raise InvalidRequest(f"invalid 'csr' parameter: {_why_unreadable(pem, error)}", "csr") from error
     if not signed:
-        old = isinstance(request.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
-        why = (
+        has_weak_hash = isinstance(request.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
+        reason = (
             "the CSR is signed with SHA-1 or MD5: use SHA-256"
-            if old
+            if has_weak_hash
             else "the CSR's signature does not match its public key: create the CSR again"
         )
-        raise InvalidRequest(f"invalid 'csr' parameter: {why}", "csr")
-    weak = _weakness(key)
-    if weak:
-        raise InvalidRequest(f"invalid 'csr' parameter: {weak}", "csr")
-    if not written:
+        raise InvalidRequest(f"invalid 'csr' parameter: {reason}", "csr")
+    weakness = _weakness(key)
+    if weakness:
+        raise InvalidRequest(f"invalid 'csr' parameter: {weakness}", "csr")
+    if not spellings:
         raise InvalidRequest(
             "invalid 'csr' parameter: the CSR has neither a common name nor alternative names. Create a CSR that "
             "contains the requested domains",
             "csr",
         )
-    not_ascii = next((text for text in written.values() if not text.isascii()), "")
-    kind = encryption(key).removesuffix("-0")
-    return Csr(der=der, key=kind, common_name=common_name, names=tuple(written), not_ascii=not_ascii)
+    non_ascii_name = next((text for text in spellings.values() if not text.isascii()), "")
+    key_algorithm = encryption(key).removesuffix("-0")
+    return Csr(der=der, key=key_algorithm, common_name=subject_name, names=tuple(spellings), not_ascii=non_ascii_name)
 
 
 def _why_unreadable(content: bytes, error: Exception) -> str:
@@ -267,13 +276,13 @@ _parse_large = functools.lru_cache(16)(_parse_csr)
 
 
 def has_wrong_version(csr: bytes) -> bool:
-    """Return whether a CSR in DER has a version that there is not, see `read_csr`."""
-    found = _VERSION.match(csr)
-    return found is not None and found[2] != b"\0"
+    """Return True if a DER CSR has an undefined version; see `load_der_csr`."""
+    match = _VERSION.match(csr)
+    return match is not None and match[2] != b"\0"
 
 
 def csr_content(csr: str) -> str:
-    """Return what a caller's CSR asks for. ECDSA signatures are random, so the same CSR made again is another text."""
+    """Return the signed content of a CSR in hex, for comparison: ECDSA signatures differ even for equal content."""
     return read_csr(parse_csr(csr).der).tbs_certrequest_bytes.hex() if csr else ""
 
 
@@ -295,18 +304,18 @@ def check_csr(csr: Csr, identifiers: Sequence[Identifier]) -> None:
         )
     check_no_hidden_names(csr.der, identifiers)
     if set(csr.names) != set(identifiers):
-        theirs = [one for one in csr.names if one != domain]
+        csr_san = [identifier for identifier in csr.names if identifier != domain]
         raise InvalidRequest(
-            f"CSR Domains should match 'SAN' parameter. SAN: {_listed(san)} - CSR domains: {_listed(theirs)}. "
+            f"CSR Domains should match 'SAN' parameter. SAN: {_listed(san)} - CSR domains: {_listed(csr_san)}. "
             + _describe_name_mismatch(csr.names, identifiers),
             "csr",
         )
     if csr.not_ascii:
-        told = (
+        message = (
             f"CAs accept only ASCII names. Create the CSR with '{parse_identifier(csr.not_ascii)}' instead of "
             f"'{csr.not_ascii}'"
         )
-        raise InvalidRequest(f"invalid 'csr' parameter: {told}", "csr")
+        raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
 
 
 def check_no_hidden_names(csr: bytes, identifiers: Sequence[Identifier]) -> None:
@@ -368,7 +377,7 @@ def _listed(names: Iterable[Identifier]) -> str:
 
 
 def extension_of(one: x509.CertificateSigningRequest | x509.Certificate, kind: type[E]) -> E | None:
-    """Return an extension of a CSR or a certificate; None if it has none of that kind. Raises ValueError."""
+    """Return an extension of a CSR or a certificate; None if it has none of that type. Raises ValueError."""
     try:
         return one.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
@@ -376,7 +385,7 @@ def extension_of(one: x509.CertificateSigningRequest | x509.Certificate, kind: t
 
 
 def alternative_names(of: x509.CertificateSigningRequest | x509.Certificate) -> Sequence[x509.GeneralName]:
-    """Return what a CSR or a certificate is for, besides its subject. Raises ValueError."""
+    """Return the subject alternative names of a CSR or a certificate. Raises ValueError."""
     try:
         return list(extension_of(of, x509.SubjectAlternativeName) or ())
     except ValueError as error:
@@ -386,9 +395,9 @@ def alternative_names(of: x509.CertificateSigningRequest | x509.Certificate) -> 
 
 
 def _names_in(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identifier, str]]:
-    """Return the first common name, and how each name is written: as an alternative name, if it is one."""
-    common = next(iter(common_names(request)), "")  # some clients send an empty one instead of none
-    texts = [common] if common else []
+    """Return the first common name, and each identifier's spelling. The spelling of an alternative name wins."""
+    subject_name = next(iter(common_names(request)), "")  # some clients send an empty one instead of none
+    texts = [subject_name] if subject_name else []
     for name in alternative_names(request):
         if not _is_certified(name):
             raise ValueError(
@@ -396,7 +405,7 @@ def _names_in(request: x509.CertificateSigningRequest) -> tuple[str, dict[Identi
                 " Create the CSR without that name"
             )
         texts.append(str(name.value))
-    return common, {parse_identifier(text, "csr"): text for text in texts}
+    return subject_name, {parse_identifier(text, "csr"): text for text in texts}
 
 
 def _describe_name(name: x509.GeneralName) -> str:
@@ -413,20 +422,22 @@ def _describe_name(name: x509.GeneralName) -> str:
 
 
 def _is_certified(name: x509.GeneralName) -> bool:
-    """Return whether a name is of a kind that we know: other URIs and addresses are for other purposes."""
+    """Return True for DNS names, IP addresses and SPIFFE IDs. Other URIs and addresses serve other purposes."""
     spiffe = isinstance(name, x509.UniformResourceIdentifier) and name.value.startswith(SPIFFE)
     return spiffe or isinstance(name, x509.DNSName | x509.IPAddress)
 
 
 def _weakness(key: object) -> str:
-    """Return what is wrong with a public key; empty if nothing is."""
+    """Return why a public key is not acceptable; empty if it is acceptable."""
     match key:
         case rsa.RSAPublicKey():
-            enough = key.key_size >= _RSA_MINIMUM
-            return "" if enough else f"its RSA key has {key.key_size} bits; at least {_RSA_MINIMUM} are required"
+            is_long_enough = key.key_size >= _RSA_MINIMUM
+            return (
+                "" if is_long_enough else f"its RSA key has {key.key_size} bits; at least {_RSA_MINIMUM} are required"
+            )
         case ec.EllipticCurvePublicKey():
-            known = isinstance(key.curve, _CURVES)
-            return "" if known else f"its curve {key.curve.name} is not one of P-256, P-384 and P-521"
+            is_accepted = isinstance(key.curve, _CURVES)
+            return "" if is_accepted else f"its curve {key.curve.name} is not one of P-256, P-384 and P-521"
         case ed25519.Ed25519PublicKey():
             return ""
     return "its key type is not one of RSA, ECDSA and Ed25519"
@@ -437,18 +448,18 @@ class LeafFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     encryption: str
     serial: str
-    sha256: str  # its fingerprint
+    sha256: str  # the fingerprint
     not_before: datetime
     not_after: datetime
     names: tuple[Identifier, ...]
 
     def issued_at(self, now: datetime) -> datetime:
-        """Return when a new certificate was issued: by its CA's clock, if ours can't be right."""
+        """Return when a new certificate was issued: `now`, or its notBefore if the local clock is implausible."""
         earliest = self.not_before - timedelta(seconds=SKEW)
         return now if earliest <= now <= self.not_before + _BACKDATED else self.not_before
 
 
-@functools.lru_cache(maxsize=16)  # a new certificate is checked first, and then stored with these facts
+@functools.lru_cache(maxsize=16)  # a new certificate is parsed for validation, and again for storage
 def describe(pem: str) -> LeafFacts:
     """Parse the first certificate in a PEM text. Raises ValueError."""
     leaf = x509.load_pem_x509_certificate(pem.encode())
@@ -480,12 +491,12 @@ def fingerprint(pem: str) -> str:
 
 
 def key_type_for(encryption: str) -> str:
-    """Return the type of such a key as in requests: `ec256`, `rsa2048`."""
+    """Convert a key description such as `ECDSA-256` to the key type of requests, such as `ec256`."""
     return encryption.replace("ECDSA-", "ec").replace("RSA-", "rsa").lower()
 
 
 def certificate_id(pem: str) -> str:
-    """Return what CAs call a PEM leaf (RFC 9773 section 4.1); empty without an authority key ID. Raises ValueError."""
+    """Return the ARI ID of a PEM leaf (RFC 9773 section 4.1); empty without an authority key ID. Raises ValueError."""
     leaf = x509.load_pem_x509_certificate(pem.encode())
     authority = extension_of(leaf, x509.AuthorityKeyIdentifier)
     issuer_key = authority.key_identifier if authority else None
@@ -500,37 +511,37 @@ def der_integer(number: int) -> bytes:
 
 def split_chain(chain: str) -> tuple[str, str]:
     """Split a chain into the leaf and the rest; joined, they are the chain again. Raises ValueError."""
-    found = _FIRST_BLOCK.match(chain)
-    if found is None:
+    match = _FIRST_BLOCK.match(chain)
+    if match is None:
         raise ValueError("this is not a PEM certificate")
-    return found.group(), chain[found.end() :]
+    return match.group(), chain[match.end() :]
 
 
 def usable_until(chain: str, now: datetime) -> datetime:
-    """Return when the leaf of a PEM chain expires, or when its issuer does, if that is earlier: nobody accepts it then.
+    """Return when the leaf of a PEM chain expires, or when its issuer does, if that is earlier.
 
-    What is above the issuer may expire, as programs have newer ones. An issuer that has expired already is ignored:
-    a renewal would bring the same. Raises ValueError.
+    Certificates above the issuer may expire, because clients have newer ones. An issuer that has already expired is
+    ignored: a renewal would bring the same issuer. Raises ValueError.
     """
-    leaf, issuer = _ends(chain)
-    return min(leaf, issuer) if issuer is not None and issuer > now else leaf
+    leaf_expiry, issuer_expiry = _ends(chain)
+    return min(leaf_expiry, issuer_expiry) if issuer_expiry is not None and issuer_expiry > now else leaf_expiry
 
 
 def cut_short(chain: str) -> datetime | None:
-    """Return when the issuer of a PEM chain's leaf expires, if not later than the leaf; None if it is well.
+    """Return when the issuer of a PEM chain's leaf expires, if that is not later than the leaf's expiry; else None.
 
-    Most private CAs let nothing outlive their own certificate. Raises ValueError.
+    Most private CAs let no certificate outlive their own. Raises ValueError.
     """
-    leaf, issuer = _ends(chain)
-    return issuer if issuer is not None and issuer <= leaf else None
+    leaf_expiry, issuer_expiry = _ends(chain)
+    return issuer_expiry if issuer_expiry is not None and issuer_expiry <= leaf_expiry else None
 
 
-@functools.lru_cache(maxsize=16)  # both are asked of each new certificate
+@functools.lru_cache(maxsize=16)  # both callers run for each new certificate
 def _ends(chain: str) -> tuple[datetime, datetime | None]:
     """Return when a chain's leaf expires, and when its issuer does, if that is in the chain."""
     leaf, *others = x509.load_pem_x509_certificates(chain.encode())
-    issuers = [one.not_valid_after_utc for one in others if one.subject == leaf.issuer]
-    return leaf.not_valid_after_utc, max(issuers, default=None)
+    issuer_expiries = [certificate.not_valid_after_utc for certificate in others if certificate.subject == leaf.issuer]
+    return leaf.not_valid_after_utc, max(issuer_expiries, default=None)
 
 
 def belong_together(chain: str, csr: bytes) -> bool:
@@ -540,12 +551,12 @@ def belong_together(chain: str, csr: bytes) -> bool:
 
 def same_key(csr: str, other: str) -> bool:
     """Return whether two CSRs, as callers send them, are for the same key. Raises InvalidRequest."""
-    first, second = (read_csr(parse_csr(one).der) for one in (csr, other))
+    first, second = (read_csr(parse_csr(text).der) for text in (csr, other))
     return spki(first) == spki(second)
 
 
 def public_key_of(csr: bytes) -> bytes:
-    """Return the public key of a CSR in PEM, in DER. Raises ValueError."""
+    """Return the DER public key of a PEM CSR. Raises ValueError."""
     try:
         return spki(read_csr(_der_of(csr)))
     except UnsupportedAlgorithm as error:
@@ -553,7 +564,7 @@ def public_key_of(csr: bytes) -> bytes:
 
 
 def spki(of: x509.Certificate | x509.CertificateSigningRequest | PrivateKeyTypes) -> bytes:
-    """Return the SubjectPublicKeyInfo in DER: equal for whatever belongs to the same key."""
+    """Return the SubjectPublicKeyInfo in DER, which is equal for a key and all of its CSRs and certificates."""
     return of.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 

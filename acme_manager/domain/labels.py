@@ -1,4 +1,4 @@
-"""The labels of certificates, as in `team=web,env=prod`. In metrics, Prometheus has them as its own."""
+"""Certificate labels, such as `team=web,env=prod`. They also become Prometheus labels in metrics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from acme_manager.errors import InvalidRequest
 _LABEL_NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 
 WantedLabels = tuple[tuple[str, str | None], ...]
-"""What a filter selects by: names, each with its value, or None for any."""
+"""Label names, each with the required value, or None for any value."""
 
 
 def split_labels(text: str) -> dict[str, str]:
@@ -26,44 +26,46 @@ def _named(text: str) -> Iterator[tuple[str, str]]:
 
 
 def wanted_labels(texts: Iterable[str]) -> WantedLabels:
-    """Read a filter: `name=value`, or `name` for any value."""
+    """Parse filter terms: `name=value`, or `name` for any value."""
     parts = (text.partition("=") for text in texts if text.strip())
     return tuple((name.strip(), value.strip() if equals else None) for name, equals, value in parts)
 
 
 def has_labels(there: Mapping[str, str], wanted: WantedLabels) -> bool:
-    """Return whether a certificate with these labels has all that are wanted."""
+    """Return True if the labels satisfy every term of the filter."""
     return all(name in there and value in {None, there[name]} for name, value in wanted)
 
 
 def parse_labels(text: str) -> dict[str, str]:
     """Parse labels that are to be stored. Raises InvalidRequest for names that Prometheus would not accept."""
     labels = split_labels(text)
-    wrong = [
+    errors = [
         f"invalid Label Name '{name}'. Must match the regex '^[a-zA-Z_][a-zA-Z0-9_]*$'"
         for name in labels
         if not _LABEL_NAME.fullmatch(name)
     ]
     # Prometheus reserves names that start with two underscores; a single one breaks every scrape.
-    wrong += [
+    errors += [
         f"invalid Label Name '{name}'. Names that begin with '__' are reserved"
         for name in labels
         if name.startswith("__")
     ]
-    if wrong:
-        raise InvalidRequest(f"[{' '.join(wrong)}]", "labels")
+    if errors:
+        raise InvalidRequest(f"[{' '.join(errors)}]", "labels")
     return labels
 
 
 def relabelled(text: str, add: Collection[str], remove: Collection[str]) -> str:
-    """Return labels with others: `add` has `name=value`, which replaces one of that name, `remove` names."""
-    new = split_labels(",".join(add))
-    there = split_labels(text)
-    if new.items() <= there.items() and there.keys().isdisjoint(remove):
+    """Return the labels after a change. `add` has `name=value` pairs, which overwrite labels; `remove` has names."""
+    added = split_labels(",".join(add))
+    current = split_labels(text)
+    if added.items() <= current.items() and current.keys().isdisjoint(remove):
         return text
-    gone = {*new, *remove}
-    kept = [part for part in text.split(",") if part.strip() and part.partition("=")[0].strip() not in gone]
-    return ",".join([*kept, *(f"{name}={value}" for name, value in new.items())])
+    dropped_names = {*added, *remove}
+    unchanged = [
+        part for part in text.split(",") if part.strip() and part.partition("=")[0].strip() not in dropped_names
+    ]
+    return ",".join([*unchanged, *(f"{name}={value}" for name, value in added.items())])
 
 
 def check_labels(text: str) -> None:
@@ -77,5 +79,6 @@ def check_labels(text: str) -> None:
                 f"'labels' must be like team=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
             )
     pairs = set(_named(text))
-    if doubled := next((name for name, value in pairs if split_labels(text)[name] != value), None):
-        raise InvalidRequest(f"'labels' must not repeat a label name: '{doubled}' has several values", "labels")
+    duplicate = next((name for name, value in pairs if split_labels(text)[name] != value), None)
+    if duplicate:
+        raise InvalidRequest(f"'labels' must not repeat a label name: '{duplicate}' has several values", "labels")

@@ -24,17 +24,17 @@ def days_to_request(requested: int, default_days: int, max_days: int) -> int:
 
 def shortened_lifetime(certificate: Certificate) -> str:
     """Return a notice if a certificate expires earlier than its request has asked for; otherwise an empty string."""
-    life = life_of(certificate)
-    if life is None or not certificate.days or not certificate.issued_at:
+    validity = life_of(certificate)
+    if validity is None or not certificate.days or not certificate.issued_at:
         return ""
     requested = timedelta(days=min(certificate.days, MAX_LIFETIME_DAYS))
     if certificate.acme_not_after:
-        requested = from_milliseconds(certificate.acme_not_after) - (life.end - life.length)
-    if requested - life.length <= min(TOLERANCE, requested * TOLERATED_SHARE):
+        requested = from_milliseconds(certificate.acme_not_after) - (validity.end - validity.length)
+    if requested - validity.length <= min(TOLERANCE, requested * TOLERATED_SHARE):
         return ""
     return (
-        f"The certificate is valid for {_in_words(life.length)}, not the requested {_in_words(requested)}. The limit "
-        "is the issuer's max_days, the CA's own maximum, or the expiry of the CA certificate."
+        f"The certificate is valid for {_in_words(validity.length)}, not the requested {_in_words(requested)}. The "
+        "limit is the issuer's max_days, the CA's own maximum, or the expiry of the CA certificate."
     )
 
 

@@ -3,8 +3,8 @@
 Names are compared, sorted and stored in the form that a CA sees: lower case, A-labels (RFC 5891, mapped by UTS 46), and
 the canonical text of an IP address (RFC 5952, RFC 8738).
 
-What people type or paste goes through `bare_name` or `bare_names` first, wherever it comes from. CSRs, certificates and
-stored records don't: there, a name that has to be cleaned is an error.
+All user input goes through `clean_pasted_name` or `clean_pasted_names` first. CSRs, certificates and stored records
+don't: there, a name that needs cleaning is an error.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from acme_manager.errors import InvalidRequest
 
 # Host names can't have underscores, but private CAs issue for them and the Go original accepted them.
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]*[a-z0-9_])?", re.IGNORECASE)
-# Most names at first sight: the last label starts with a letter, so it is no IP address.
+# The fast path for most names: the last label starts with a letter, so the name is not an IP address.
 _PLAIN = re.compile(
     r"(?:\*\.)?(?:[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?\.)*[a-z](?:[a-z0-9_-]{0,61}[a-z0-9_])?",
     re.ASCII | re.IGNORECASE,
@@ -37,13 +37,13 @@ _BETWEEN = re.compile(r"[\s,;\u3001\uff0c\uff1b]+")  # the last three are Chines
 _AROUND = (
     "\"'`<>\u00ab\u00b4\u00bb\u2018\u2019\u201a\u201b\u201c\u201d\u201e\u201f\u2039\u203a\u200b\u200e\u200f\u2060\ufeff"
 )
-"""Quotes of all kinds, and what nobody sees."""
+"""Quotes of all kinds, and invisible characters."""
 _KIND = re.compile(
     r"(?<![^\s,;])(?:(?:DNS|IP)(?:[ -][^\W\d_]+)?[:=]|[^\W\d_]+ (?:DNS|IP)=)(?!\d+(?![\w.:]))\s*", re.IGNORECASE
 )
-"""What OpenSSL and Windows, in its own language, put before each name when they show a certificate."""
+"""The prefix that OpenSSL and Windows (localized) print before each name of a certificate."""
 _POINT = re.compile(r"^[^\S\n]*(?:\d{1,4}[.)]|[*\u2022\u2013-])[^\S\n]+(?=\S)", re.MULTILINE)
-"""What begins a line of a list."""
+"""The bullet or number at the start of a list item."""
 _URL = re.compile(
     r"[a-z][a-z0-9+.-]*://(?:[^/?#@]*@)?(\[[^]/?#]*\]|[^:/?#]*)(?::\d*)?(?:[/?#].*)?", re.IGNORECASE | re.DOTALL
 )
@@ -51,9 +51,9 @@ SPIFFE = "spiffe://"
 _SPIFFE_ID = re.compile(rf"{SPIFFE}[a-z0-9._-]{{1,255}}(?:/(?!\.\.?(?:/|\Z))[A-Za-z0-9._-]+)+")
 _DOTS = (".", "\u3002", "\uff0e", "\uff61")  # the others are what Chinese and Japanese keyboards type
 _PORT_OR_PATH = re.compile(r":\d+(?:/.*)?\Z|/.*\Z", re.DOTALL)
-_LONGEST = 253  # characters of a name
+_LONGEST = 253
 _LONGEST_URI = 2048
-_LONGEST_TYPED = 4 * _LONGEST  # of one that has yet to be converted: composed letters and the like make it shorter
+_LONGEST_TYPED = 4 * _LONGEST  # before normalization, which can shorten a name
 
 
 class IdentifierType(enum.StrEnum):
@@ -73,7 +73,7 @@ class Identifier:
 
     @property
     def wildcard(self) -> bool:
-        """Whether it covers every name one label below."""
+        """Whether the name covers every name one label below."""
         return self.value.startswith("*.")
 
     @property
@@ -86,9 +86,9 @@ class Identifier:
 
 
 def bare_name(text: str) -> str:
-    """Return a name without what people type or paste with it: blanks, quotes, a final dot, the rest of a URL.
+    """Strip whitespace, quotes, a final dot and URL parts from a name that a user has typed or pasted.
 
-    Whatever `parse_identifier` accepts stays as it is.
+    A name that `parse_identifier` accepts is returned unchanged.
     """
     if is_plain(text) or len(text) > NAMES_TEXT:
         return text
@@ -103,24 +103,24 @@ def bare_name(text: str) -> str:
 
 
 def bare_names(text: str) -> str:
-    """Return a list of names, separated in any way, with just a comma between them, each name as by `bare_name`."""
-    if len(text) > NAMES_TEXT:  # will be refused, as in bare_name
+    """Convert a list of names with any separators to a comma-separated list, cleaning each name."""
+    if len(text) > NAMES_TEXT:  # validation will refuse the text
         return text
     parts = [part for part in _BETWEEN.split(_KIND.sub(" ", _POINT.sub("", text))) if part]
-    if len(parts) > NAMES:  # likewise, for their number
+    if len(parts) > NAMES:  # validation will refuse this many names
         return ",".join(parts)
-    return ",".join(name for part in parts if (name := bare_name(part)))
+    return ",".join(filter(None, map(bare_name, parts)))
 
 
 def bare_patterns(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return names or patterns for them, each as by `bare_name`."""
+    """Apply `clean_pasted_name` to each name or name pattern."""
     return tuple(map(bare_name, texts))
 
 
 def parse_identifier(text: str, where: str = "domain") -> Identifier:
     """Parse a name: ASCII, Unicode, with a leading `*.`, or an IP address.
 
-    Raises InvalidRequest; `where` is the field that the text came from.
+    Raises InvalidRequest; `field` is the request field that the text came from.
     """
     if is_plain(text):
         return Identifier(IdentifierType.DNS, text.lower())
@@ -131,7 +131,7 @@ def parse_identifier(text: str, where: str = "domain") -> Identifier:
 
 
 def as_stored(name: str) -> str:
-    """Return a name as our records spell it; one that no certificate can have stays as it is."""
+    """Return a name in the spelling of stored records. An invalid name is returned unchanged."""
     try:
         return parse_identifier(name).value
     except InvalidRequest:
@@ -139,20 +139,20 @@ def as_stored(name: str) -> str:
 
 
 def is_plain(text: str) -> bool:
-    """Return whether a text is certainly a valid domain name, in ASCII; most are."""
+    """Return True if a text is certainly a valid ASCII domain name, as most names are."""
     return len(text) <= _LONGEST and _PLAIN.fullmatch(text) is not None
 
 
 @functools.lru_cache(maxsize=8192)
 def _parse_other(text: str) -> Identifier:
-    """Parse a name that takes time. Remembered, because a request has its names parsed more than once."""
+    """Parse a name on the slow path. Results are cached, because the names of a request are parsed repeatedly."""
     if text.startswith(SPIFFE):
         if len(text) > _LONGEST_URI or not _SPIFFE_ID.fullmatch(text):
             raise ValueError(
                 f'"{shortened(text, _LONGEST)}" is not a valid SPIFFE ID, like {SPIFFE}example.com/payments'
             )
         return Identifier(IdentifierType.URI, text)
-    if len(text) <= _LONGEST_TYPED and "%" not in text:  # that names an interface of one host
+    if len(text) <= _LONGEST_TYPED and "%" not in text:  # `%` names a network interface of one host
         with suppress(ValueError):
             return Identifier(IdentifierType.IP, str(ipaddress.ip_address(text)))
     return Identifier(IdentifierType.DNS, _ascii(text))
@@ -160,40 +160,43 @@ def _parse_other(text: str) -> Identifier:
 
 @functools.lru_cache(maxsize=16)
 def parse_san(text: str) -> tuple[Identifier, ...]:
-    """Parse a comma-separated list of additional names; spaces around names are ignored, as are duplicates.
+    """Parse a comma-separated list of additional names. Spaces around names are ignored, as are duplicates.
 
-    Remembered, because the list of a request may be long, and is parsed more than once.
+    Results are cached, because the list of a request may be long, and is parsed repeatedly.
     """
     return tuple(dict.fromkeys(parse_identifier(part.strip(), "san") for part in text.split(",") if part.strip()))
 
 
 def names_in(san: str) -> frozenset[str]:
-    """Return the names in a list: in the server's spelling if they are valid, else as they are."""
+    """Return the names in a list: normalized if all are valid, otherwise as written."""
     try:
-        return frozenset(one.value for one in parse_san(san))
+        return frozenset(identifier.value for identifier in parse_san(san))
     except InvalidRequest:
         return frozenset(part.strip() for part in san.split(",") if part.strip())
 
 
 def names_at_once(domain: str, san: str) -> AbstractSet[str]:
-    """Return the names of a certificate as texts, so quickly that thousands can be searched."""
+    """Return all names of a certificate as strings, fast enough to search thousands of certificates."""
     text = f"{domain},{san}"
-    return {name for part in text.lower().split(",") if (name := part.strip())} if text.isascii() else names_in(text)
+    if not text.isascii():
+        return names_in(text)
+    return set(filter(None, map(str.strip, text.lower().split(","))))
 
 
 def _ascii(text: str) -> str:
     """Return the A-labels of a name, in lower case. Raises ValueError."""
-    star, rest = ("*.", text[2:]) if text.startswith("*.") else ("", text)
+    wildcard_prefix = "*." if text.startswith("*.") else ""
+    rest = text.removeprefix(wildcard_prefix)
     if not rest.isascii() and len(text) <= _LONGEST_TYPED:
         try:
             rest = _a_labels(rest)
         except (idna.IDNAError, UnicodeError) as error:
             advice = _advice(text)
             raise ValueError(f'domain "{text}" is not a valid internationalized name: {advice or error}') from error
-    wrong = _what_is_wrong(text, star, rest)
-    if wrong:
-        raise ValueError(wrong)
-    return (star + rest).lower()
+    syntax_error = _what_is_wrong(text, wildcard_prefix, rest)
+    if syntax_error:
+        raise ValueError(syntax_error)
+    return (wildcard_prefix + rest).lower()
 
 
 def _a_labels(name: str) -> str:
@@ -205,9 +208,9 @@ def _a_labels(name: str) -> str:
 
 
 def _a_label(label: str) -> str:
-    plain = "".join(one for one in label if unicodedata.category(one) != "So")
-    encoded = idna.encode(plain).decode() if plain else ""
-    return encoded if plain == label else f"xn--{label.encode('punycode').decode()}"
+    without_symbols = "".join(character for character in label if unicodedata.category(character) != "So")
+    encoded = idna.encode(without_symbols).decode() if without_symbols else ""
+    return encoded if without_symbols == label else f"xn--{label.encode('punycode').decode()}"
 
 
 def _what_is_wrong(text: str, star: str, rest: str) -> str:
@@ -230,13 +233,13 @@ def _what_is_wrong(text: str, star: str, rest: str) -> str:
 
 
 def _advice(text: str) -> str:
-    """Return what to do about a common mistake; empty if it is none."""
+    """Return advice for a common mistake in a domain name; empty if the text has no such mistake."""
     if _BETWEEN.search(text):
         return "enter a single domain name"
     if "@" in text:
         return "enter a domain name, not an e-mail address"
-    rest = _PORT_OR_PATH.search(text)
-    return f'leave out "{rest[0]}"' if rest else ""
+    suffix = _PORT_OR_PATH.search(text)
+    return f'leave out "{suffix[0]}"' if suffix else ""
 
 
 def file_safe(domain: str) -> str:
@@ -250,9 +253,11 @@ def unicode_name(name: str) -> str:
 
 
 def searchable(text: str) -> str:
-    """Return a text as people search it: with its case folded, and with names in Unicode as well as in A-labels."""
-    plain = unicodedata.normalize("NFC", text).casefold()
-    return f"{plain}\n{_A_LABEL.sub(lambda one: _decoded(one[0]), plain).casefold()}" if "xn--" in plain else plain
+    """Return a text for searching: case-folded, and with names both in Unicode and as A-labels."""
+    folded = unicodedata.normalize("NFC", text).casefold()
+    return (
+        f"{folded}\n{_A_LABEL.sub(lambda match: _decoded(match[0]), folded).casefold()}" if "xn--" in folded else folded
+    )
 
 
 def _decoded(label: str) -> str:
@@ -264,15 +269,17 @@ def _decoded(label: str) -> str:
 
 def check_one_challenge(identifiers: Iterable[Identifier]) -> None:
     """Raise InvalidRequest for names that no single type of challenge can prove, or none at all."""
-    wildcards = address = False
-    for one in identifiers:
-        if one.type is IdentifierType.URI:
+    has_wildcard = False
+    has_address = False
+    for identifier in identifiers:
+        if identifier.type is IdentifierType.URI:
             raise InvalidRequest(
-                f"only a private CA can issue a certificate for {one}: choose an issuer of the type 'vault-pki'", "san"
+                f"only a private CA can issue a certificate for {identifier}: choose an issuer of the type 'vault-pki'",
+                "san",
             )
-        wildcards = wildcards or one.wildcard
-        address = address or one.type is IdentifierType.IP
-    if wildcards and address:
+        has_wildcard = has_wildcard or identifier.wildcard
+        has_address = has_address or identifier.type is IdentifierType.IP
+    if has_wildcard and has_address:
         raise InvalidRequest(
             "a wildcard requires 'dns_challenge' and an IP address requires 'http_challenge', but a certificate "
             "uses the same challenge for all of its names: request two certificates",
@@ -302,10 +309,10 @@ def zone_of(domain: str) -> str:
 
 
 def missing_domain(name: str, zone: str) -> str:
-    """Return the registered domain of a name that DNS finds in `zone`, if that is the root or a registry's zone.
+    """Return the registered domain of a name if DNS places the name in the root zone or in a registry's zone.
 
-    Then the domain does not exist, or has expired. Empty if it may exist. Zones inside of companies, such as `corp`,
-    and those of services that give names to their users are no registry's.
+    Such a domain does not exist, or has expired. Return an empty string if the domain may exist. Company zones such as
+    `corp`, and zones of services that give names to their users, don't count as registries.
     """
     if zone and _registries().publicsuffix(zone) != zone:
         return ""
@@ -318,7 +325,7 @@ def _registries() -> PublicSuffixList:
 
 
 def load_public_suffixes() -> None:
-    """Read their list. The first look-up does so too, but it takes a tenth of a second."""
+    """Preload the Public Suffix List. Otherwise the first lookup loads it, which takes a tenth of a second."""
     _public_suffixes()
 
 

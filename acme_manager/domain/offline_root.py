@@ -1,4 +1,4 @@
-"""Checks what an administrator brings from an offline root: its certificate, an intermediate, and its CRL.
+"""Validates the files that an administrator brings from an offline root: its certificate, an intermediate and a CRL.
 
 A root is installed on every host and lasts for decades, so a defect has to be found before the root is first used.
 """

@@ -1,4 +1,4 @@
-"""An order as its CA sees it, and what to do next with it (RFC 8555 sections 7.1.3, 7.1.6 and 7.4).
+"""The state of an ACME order at its CA, and the next step for it (RFC 8555 sections 7.1.3, 7.1.6 and 7.4).
 
 The state is at the CA, so a restarted process needs only the order's URL. Times are monotonic seconds.
 """
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from acme_manager.errors import Problem
 from acme_manager.util.backoff import Pauses
 
-_FIRST_LOOK = 0.01  # seconds
+_FIRST_LOOK = 0.01
 PAUSES = Pauses(0.1, 5.0, growth=1.5)
 
 
@@ -36,7 +36,7 @@ class AcmeStatus(enum.StrEnum):
 
 
 class CaOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """What the CA last said, and what we have done since."""
+    """An order as the CA last reported it, with the steps that this server has taken since."""
 
     url: str
     status: AcmeStatus
@@ -44,9 +44,9 @@ class CaOrder(msgspec.Struct, frozen=True, kw_only=True):
     finalize: str = ""
     certificate: str = ""
     problem: Problem | None = None
-    answered: bool = False  # we have told the CA that the challenges are in place
-    finalized: bool = False  # we have sent the CSR
-    looks: int = 0  # how often we have polled in this status
+    answered: bool = False  # the CA has been told that the challenges are in place
+    finalized: bool = False  # the CSR has been sent
+    looks: int = 0  # in this status
     retry_at: float = 0.0  # the CA does not want to be polled before this time
 
     @property
@@ -86,15 +86,15 @@ def pause(looks: int) -> float:
     """Return how many seconds to wait before polling again.
 
     The first poll is almost immediate: many CAs are done by then, and one more request does little harm. After that,
-    pauses start at a tenth of a second and grow; several CAs throttle or hang if they are shorter.
+    delays start at a tenth of a second and grow; several CAs throttle or hang if they are shorter.
     """
     return PAUSES.after(looks - 1) if looks else _FIRST_LOOK
 
 
 def next_step(order: CaOrder, now: float = 0.0) -> Next:
-    """Return the next step; `now` only matters for when to poll.
+    """Return the next step for an order. `now` only matters for when to poll.
 
-    Every order ends in Download or GiveUp as soon as the CA says so.
+    Every order ends in DownloadCertificateStep or AbandonOrderStep as soon as the CA reports a final status.
     """
     wait = WaitUntil(max(order.retry_at, now + pause(order.looks)))
     match order.status:
@@ -113,13 +113,13 @@ def next_step(order: CaOrder, now: float = 0.0) -> Next:
 
 
 def seen(before: CaOrder, now: CaOrder) -> CaOrder:
-    """Add to the CA's latest response what it doesn't contain: what we have done, and how often we have polled."""
-    same = before.status is now.status
+    """Return the CA's latest response with the local state added: the steps taken, and the poll count."""
+    is_same_status = before.status is now.status
     return replace(
         now,
         answered=before.answered,
         finalized=before.finalized,
-        looks=before.looks + 1 if same else 0,
+        looks=before.looks + 1 if is_same_status else 0,
         finalize=now.finalize or before.finalize,
         authorizations=before.authorizations or now.authorizations,  # OpenBao and Vault leave out those that failed
     )

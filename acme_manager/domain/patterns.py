@@ -1,9 +1,9 @@
-"""Patterns for the names of certificates and issuers, as tokens and operations have them.
+"""Glob patterns for the names of certificates and issuers, as used by tokens and bulk operations.
 
-`*` stands for any characters, also dots, or none; `?` for one character; `[abc]` and `[a-z]` for one of these, `[!a-z]`
-for any other. Case is ignored. Names and patterns may be written in Unicode or with A-labels. Wildcard names are taken
-as written, so `*.example.com` covers both `www.example.com` and `*.example.com`. SPIFFE IDs are covered only by `*`,
-and by patterns that begin as they do, in the same case.
+`*` matches any number of characters, including dots; `?` one character; `[abc]` and `[a-z]` one of these; `[!a-z]` any
+other. Case is ignored. Names and patterns may be written in Unicode or with A-labels. Wildcard names are taken
+literally, so `*.example.com` covers both `www.example.com` and `*.example.com`. SPIFFE IDs are covered only by `*`, and
+by patterns that begin with `spiffe://`; these are case-sensitive.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ _GAP = re.compile(r"\[!?[^\]]+\]|\?|\*")
 _ELEMENT = re.compile(r"\[!?[^\]]+\]|.")  # a character class, or any other character of a pattern
 _NOT_IN_LABELS = frozenset(".:/")
 _ANY_LABEL = "x"
-_FILLINGS = ("a", "", ":a", "::a")  # for `*`: the last two are for IPv6 addresses
-_ONE = "a0-:._z"  # for what stands for a single character
+_FILLINGS = ("a", "", ":a", "::a")  # the last two are for IPv6 addresses
+_ONE = "a0-:._z"  # for `?` and character classes
 
 
 class Patterns:
-    """A list of patterns, prepared for comparison with many texts."""
+    """A list of glob patterns, compiled for matching many names."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        listed = tuple(patterns)
-        unicode = [_mapped(unicode_name(one)) for one in listed if not one.isascii()]
-        self._plain = _Index(one.lower() for one in listed)
-        self._unicode = _Index(unicode)
-        self._spiffe = _Index(one for one in listed if one == "*" or one.startswith(SPIFFE))
+        all_patterns = tuple(patterns)
+        unicode_patterns = [_mapped(unicode_name(pattern)) for pattern in all_patterns if not pattern.isascii()]
+        self._plain = _Index(pattern.lower() for pattern in all_patterns)
+        self._unicode = _Index(unicode_patterns)
+        self._spiffe = _Index(pattern for pattern in all_patterns if pattern == "*" or pattern.startswith(SPIFFE))
 
     def cover(self, text: str) -> bool:
-        """Return whether one of them covers a text."""
+        """Return True if any of the patterns covers the text."""
         if text.startswith(SPIFFE):
             return self._spiffe.has(text)
         return self._plain.has(text.lower()) or (
@@ -50,16 +50,16 @@ class Patterns:
 
     @property
     def effort(self) -> int:
-        """How many comparisons a text takes at most."""
+        """The largest number of comparisons that matching one text takes."""
         return self._plain.effort + self._unicode.effort
 
 
 class _Index:
-    """Patterns by what is before their first gap and after their last one, so that a text is compared with few."""
+    """Indexes patterns by their literal prefix and suffix, so that a text is compared with only a few of them."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        self._texts = set[str]()  # patterns without gaps
-        self._stars = set[tuple[str, str]]()  # before and after a single `*`
+        self._texts = set[str]()  # patterns without wildcards
+        self._stars = set[tuple[str, str]]()  # the texts before and after a single `*`
         self._others: dict[tuple[str, str], list[str]] = defaultdict(list)
         for pattern in patterns:
             head, *rest = _SPECIAL.split(pattern)
@@ -70,7 +70,8 @@ class _Index:
             else:
                 self._others[head, rest[-1]].append(pattern)
         self._lengths = {(len(head), len(tail)) for head, tail in (*self._stars, *self._others)}
-        self.effort = bool(self._texts) + len(self._lengths) + max(map(len, self._others.values()), default=0)
+        literal_lookups = 1 if self._texts else 0
+        self.effort = literal_lookups + len(self._lengths) + max(map(len, self._others.values()), default=0)
 
     def has(self, text: str) -> bool:
         return text in self._texts or any(self._has(text, head, tail) for head, tail in self._lengths)
@@ -79,13 +80,13 @@ class _Index:
         end = len(text) - tail
         if head > end:
             return False
-        ends = text[:head], text[end:]
-        return ends in self._stars or any(fnmatchcase(text, pattern) for pattern in self._others.get(ends, ()))
+        affixes = text[:head], text[end:]
+        return affixes in self._stars or any(fnmatchcase(text, pattern) for pattern in self._others.get(affixes, ()))
 
 
 @functools.lru_cache(maxsize=1024)
 def prepared(patterns: tuple[str, ...]) -> Patterns:
-    """Return a list of patterns, ready for comparison."""
+    """Return a cached matcher for the patterns."""
     return Patterns(patterns)
 
 
@@ -96,8 +97,8 @@ def matches(text: str, patterns: tuple[str, ...]) -> bool:
 
 def outside(texts: Iterable[str], patterns: Iterable[str]) -> list[str]:
     """Return the texts that no pattern covers."""
-    wanted = prepared(tuple(patterns))
-    return [text for text in texts if not wanted.cover(text)]
+    matcher = prepared(tuple(patterns))
+    return [text for text in texts if not matcher.cover(text)]
 
 
 def overlaps(name: str, patterns: tuple[str, ...]) -> bool:
@@ -116,13 +117,13 @@ def _with_any_first_label(patterns: tuple[str, ...]) -> Patterns:
     """Return the patterns with `_ANY_LABEL` in place of each beginning that can match exactly one label."""
     variants = set[str]()
     for pattern in patterns:
-        spelled = pattern if pattern.isascii() else _mapped(unicode_name(pattern))
-        if spelled.startswith("*"):
-            variants.add(_ANY_LABEL + spelled)
-        for element in _ELEMENT.finditer(spelled):
+        normalized = pattern if pattern.isascii() else _mapped(unicode_name(pattern))
+        if normalized.startswith("*"):
+            variants.add(_ANY_LABEL + normalized)
+        for element in _ELEMENT.finditer(normalized):
             if element[0] in _NOT_IN_LABELS:
                 break
-            rest = spelled[element.end() :]
+            rest = normalized[element.end() :]
             if rest.startswith((".", "*", "?", "[")):  # what can match the dot after the label
                 variants.add(_ANY_LABEL + rest)
     return Patterns(variants)
@@ -134,7 +135,7 @@ def escaped(text: str) -> str:
 
 
 def ending_of(pattern: str) -> str:
-    """Return what the texts that a pattern covers end with, as far as that is known; in lower case."""
+    """Return the lower-case suffix of all texts that a pattern covers; empty if unknown."""
     return _SPECIAL.split(pattern.lower())[-1] if pattern.isascii() else ""
 
 
@@ -152,28 +153,28 @@ def check_name_pattern(pattern: str, where: str) -> None:
     """Raise InvalidRequest for a pattern that no domain name or IP address can ever match."""
     if is_plain(pattern):
         return
-    wrong: InvalidRequest | None = None
-    for filling in _FILLINGS:
-        filled = _GAP.sub(functools.partial(_fill, filling), pattern)
+    rejection: InvalidRequest | None = None
+    for sample in _FILLINGS:
+        filled = _GAP.sub(functools.partial(_fill, sample), pattern)
         try:
             example = parse_identifier(filled, where).value
         except InvalidRequest as error:
-            wrong = wrong or error
+            rejection = rejection or error
             continue
         if example == filled.lower() or matches(example, (pattern,)):
             return
-        wrong = InvalidRequest(
+        rejection = InvalidRequest(
             f"names are compared after normalization, so write the name in its normalized form, '{example}'"
         )
-    reason = str(wrong).removeprefix(f"invalid '{where}' parameter: ")
+    reason = str(rejection).removeprefix(f"invalid '{where}' parameter: ")
     raise InvalidRequest(f"invalid '{where}' parameter: '{pattern}' can never match a name: {reason}", where)
 
 
 def check_issuer_pattern(pattern: str, where: str) -> None:
     """Raise InvalidRequest for a pattern that no issuer's name can ever match: names are part of paths."""
     if not pattern or "/" in pattern or not pattern.isprintable():
-        what = "can never match an issuer: issuer names are not empty, and contain no slashes or control characters"
-        raise InvalidRequest(f"invalid '{where}' parameter: '{pattern}' {what}", where)
+        reason = "can never match an issuer: issuer names are not empty, and contain no slashes or control characters"
+        raise InvalidRequest(f"invalid '{where}' parameter: '{pattern}' {reason}", where)
 
 
 def _mapped(text: str) -> str:
@@ -189,4 +190,4 @@ def _mapped(text: str) -> str:
 def _fill(filling: str, gap: re.Match[str]) -> str:
     if gap[0] == "*":
         return filling
-    return next((one for one in _ONE if fnmatchcase(one, gap[0])), "a")
+    return next((character for character in _ONE if fnmatchcase(character, gap[0])), "a")

@@ -16,13 +16,13 @@ from cryptography.x509.oid import NameOID
 from acme_manager.util.files import in_utf8
 from acme_manager.util.pki_files import Kind, PkiFile, PkiFileError
 
-ODD_EXTENSIONS = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)  # what they raise is no ValueError
+ODD_EXTENSIONS = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)  # these are not ValueErrors
 _HOST = re.compile(r"\S+\.\S+")
 _NMAP = "<nmaprun"
 
 
 class SeenLeaf(msgspec.Struct, frozen=True):
-    """A certificate in a file, with the address and the program that the file has for it."""
+    """A certificate in a file, with the endpoint and the program that the file lists for it."""
 
     certificate: x509.Certificate
     place: str = ""
@@ -43,8 +43,9 @@ def leaves_in(content: bytes | PkiFile) -> Sequence[SeenLeaf]:
     with suppress(UnicodeDecodeError):
         text = in_utf8(file.content).decode(errors="replace")
         if _NMAP in text:
-            # What precedes a run could define XML entities. `--append-output` writes several runs to one file.
-            if leaves := [leaf for run in text.split(_NMAP)[1:] for leaf in _in_scan(_NMAP + run)]:
+            # Text before a run could define XML entities. `--append-output` writes several runs to one file.
+            leaves = [leaf for run in text.split(_NMAP)[1:] for leaf in _in_scan(_NMAP + run)]
+            if leaves:
                 return leaves
             raise PkiFileError("is an nmap scan without certificates. Scan with: nmap --script ssl-cert -oX FILE")
     if not file.certificates:
@@ -70,17 +71,19 @@ def _has_names(certificate: x509.Certificate) -> bool:
 
 
 def is_authority(one: x509.Certificate) -> bool:
-    """Return whether it is that of a CA. Hand-made ones for a host say so too."""
+    """Return True for a CA's certificate. `CA:TRUE` alone is not enough: manually created host certificates have it."""
     try:
-        values = {type(it.value): it.value for it in one.extensions}
+        extensions = {type(extension.value): extension.value for extension in one.extensions}
     except (ValueError, *ODD_EXTENSIONS):
         return False
-    limits = values.get(x509.BasicConstraints)
-    common = one.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    for_host = x509.SubjectAlternativeName in values or any(_HOST.fullmatch(str(it.value)) for it in common)
-    usage = values.get(x509.KeyUsage)
-    signs = isinstance(usage, x509.KeyUsage) and usage.key_cert_sign
-    return isinstance(limits, x509.BasicConstraints) and limits.ca and (signs or not for_host)
+    constraints = extensions.get(x509.BasicConstraints)
+    common_names = one.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    names_host = x509.SubjectAlternativeName in extensions or any(
+        _HOST.fullmatch(str(attribute.value)) for attribute in common_names
+    )
+    usage = extensions.get(x509.KeyUsage)
+    can_sign = isinstance(usage, x509.KeyUsage) and usage.key_cert_sign
+    return isinstance(constraints, x509.BasicConstraints) and constraints.ca and (can_sign or not names_host)
 
 
 def _in_scan(run: str) -> Iterator[SeenLeaf]:

@@ -1,8 +1,8 @@
-"""The CA of the house: a root, and intermediates that sign for it, one after the other.
+"""The built-in private CA: a root, and a succession of intermediates that issue certificates.
 
-All of it is one text in PEM, as the PKI engine of Vault imports it: first the root, then those before it, then the
-intermediates, the oldest first, and each certificate after its private key. A root whose key is elsewhere has only its
-certificate, and the list of what it has revoked. A key at the end waits for that root to certify it.
+The whole CA is one PEM bundle, as Vault's PKI engine imports it: the current root, then earlier roots, then the
+intermediates from oldest to newest. Each certificate follows its private key. An offline root has only its certificate
+and its CRL. A key at the end of the bundle is waiting for the offline root to certify it.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from acme_manager.domain.pem_files import is_authority
 from acme_manager.errors import Conflict, InvalidRequest
 
 SPREAD = timedelta(days=7)
-"""How long a new intermediate waits until it signs: by then, hosts know it, and its list of revoked certificates."""
+"""How long a new intermediate waits until it signs. By then, hosts have its certificate and its CRL."""
 _ROOT = timedelta(days=7300)
 _INTERMEDIATE = timedelta(days=1095)
 MAX_LEAF_DAYS = 365
-# What is left of an intermediate when the next one is made: it outlives the last certificate that it signs.
+# An intermediate is rotated with this much time left, so that it outlives the last certificate that it signs.
 _LEFT = timedelta(days=MAX_LEAF_DAYS + 1) + SPREAD
 _EARLIER = timedelta(hours=1)  # for clocks that are behind
 _AUTHORITY = re.compile(
@@ -48,31 +48,32 @@ REVOKED = re.compile(r"-----BEGIN X509 CRL-----[^-]*+-----END X509 CRL-----\n?")
 
 
 def authorities(bundle: str) -> list[str]:
-    """Return the root and the intermediates, each with its key."""
+    """Return the PEM text of each root and intermediate, with its key."""
     return _AUTHORITY.findall(bundle)
 
 
 def with_successor(bundle: str, now: datetime, crl_base_url: str = "") -> str:
-    """Return the CA with all that it will need soon: everything if there is none, or another root or intermediate.
+    """Return the bundle with a new root or intermediate if one is missing or will be needed soon.
 
     With `crl_base_url`, a new intermediate names the CRL of its root.
     """
-    found = authorities(bundle)
-    if REVOKED.sub("", bundle) and not (found and "PRIVATE KEY" in found[0]):
+    entries = authorities(bundle)
+    if REVOKED.sub("", bundle) and not (entries and "PRIVATE KEY" in entries[0]):
         return bundle
-    if not found or _certificate(found[0]).not_valid_after_utc - now < _INTERMEDIATE:
-        found.insert(0, _make("root", None, now - _EARLIER, _ROOT))
-    known = map(_certificate, found[1:])
-    last = [one for one in known if one.not_valid_before_utc <= now][-1:]  # any later one is of a clock that was ahead
-    if len(found) == 1 or (last and last[0].not_valid_after_utc - now < _LEFT):
-        found.append(_make("CA", found[0], now - _EARLIER, _INTERMEDIATE, crl_base_url))
-    return "".join(found)
+    if not entries or _certificate(entries[0]).not_valid_after_utc - now < _INTERMEDIATE:
+        entries.insert(0, _make("root", None, now - _EARLIER, _ROOT))
+    later_certificates = map(_certificate, entries[1:])
+    # A certificate that is not valid yet was created by a clock that was ahead.
+    newest = [certificate for certificate in later_certificates if certificate.not_valid_before_utc <= now][-1:]
+    if len(entries) == 1 or (newest and newest[0].not_valid_after_utc - now < _LEFT):
+        entries.append(_make("CA", entries[0], now - _EARLIER, _INTERMEDIATE, crl_base_url))
+    return "".join(entries)
 
 
 def with_new_root(bundle: str, now: datetime, crl_base_url: str = "") -> str:
-    """Return the CA with a new root, and an intermediate under that root. Raises Conflict."""
-    found = authorities(bundle)
-    if not found or "PRIVATE KEY" not in found[0]:
+    """Return the bundle with a new root, and an intermediate under that root. Raises Conflict."""
+    entries = authorities(bundle)
+    if not entries or "PRIVATE KEY" not in entries[0]:
         raise Conflict(
             "the root of this private CA can't be rotated here, because the root key is offline. On this server, run "
             "'acme-manager-server storage ca-request'. On the offline machine, create a new root and sign the request "
@@ -90,93 +91,108 @@ def newest_root(bundle: str) -> x509.Certificate:
 
 
 def signing(bundle: str, now: datetime, retired_roots: Collection[x509.Certificate] = ()) -> str:
-    """Return the intermediate that signs: the newest one that has been known for long enough, or else the first.
+    """Return the intermediate that signs: the newest one whose activation delay has passed, or else the first.
 
     Intermediates of retired roots don't count, unless there is no other.
     """
     intermediates = [pem for pem in authorities(bundle) if not is_root(pem)]
     retired_names = {root.subject for root in retired_roots}
-    known = [pem for pem in intermediates if _certificate(pem).issuer not in retired_names] or intermediates
-    signs, *others = [one for one in known if signs_lists(_certificate(one))] or known  # some are of no use
-    for one in others:
-        since = _certificate(one).not_valid_before_utc
-        end = _certificate(signs).not_valid_after_utc
-        if since + min(SPREAD, (end - since) / 2) <= now:  # people may have brought it late
-            signs = one
-    return signs
+    candidates = [pem for pem in intermediates if _certificate(pem).issuer not in retired_names] or intermediates
+    signer, *successors = [
+        pem for pem in candidates if signs_lists(_certificate(pem))
+    ] or candidates  # prefer CRL signers
+    for successor in successors:
+        since = _certificate(successor).not_valid_before_utc
+        end = _certificate(signer).not_valid_after_utc
+        if since + min(SPREAD, (end - since) / 2) <= now:  # an administrator may have imported it late
+            signer = successor
+    return signer
 
 
 def is_root(authority: str) -> bool:
-    """Return whether a CA (PEM) vouches only for itself."""
-    one = _certificate(authority)
-    return one.issuer == one.subject
+    """Return True if a CA's certificate is self-issued."""
+    certificate = _certificate(authority)
+    return certificate.issuer == certificate.subject
 
 
 def signs_lists(one: x509.Certificate) -> bool:
-    """Return whether OpenBao can make a CA's list of what was revoked."""
-    found = {type(it.value) for it in one.extensions if getattr(it.value, "crl_sign", True)}
-    return found >= {x509.KeyUsage, x509.SubjectKeyIdentifier}
+    """Return True if OpenBao can create a CRL with this CA."""
+    extension_types = {
+        type(extension.value) for extension in one.extensions if getattr(extension.value, "crl_sign", True)
+    }
+    return extension_types >= {x509.KeyUsage, x509.SubjectKeyIdentifier}
 
 
 def with_request(bundle: str) -> tuple[str, str]:
-    """Return the CA with a key for another intermediate, and the request for its certificate, in PEM.
+    """Return the bundle with a key for the next intermediate, and the PEM CSR for that key.
 
-    While that waits, it is the same key: where the root is, they may be working on an earlier copy of the request.
+    A pending key is reused, because the offline root may be signing an earlier copy of the CSR.
     """
-    known, end, waiting = bundle.rpartition(_END)
-    key = _key(waiting) if "PRIVATE KEY" in waiting else make_key(KeyType.EC256)
-    digest = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+    certified, end, pending_key = bundle.rpartition(_END)
+    key = _key(pending_key) if "PRIVATE KEY" in pending_key else make_key(KeyType.EC256)
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     request = (
-        x509.CertificateSigningRequestBuilder(_name("CA", digest))
+        x509.CertificateSigningRequestBuilder(_name("CA", key_id))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(SIGNS_CERTIFICATES, critical=True)
-        .add_extension(digest, critical=False)
+        .add_extension(key_id, critical=False)
         .sign(key, SHA256())
     )
-    return known + end + key_to_pem(key), request.public_bytes(Encoding.PEM).decode()
+    return certified + end + key_to_pem(key), request.public_bytes(Encoding.PEM).decode()
 
 
 def with_signed(bundle: str, signed: str) -> str:
-    """Return the CA with what was requested last: `signed` has its certificate, and that of its root with its list.
+    """Return the bundle with the intermediate for the pending key. Raises InvalidRequest.
 
-    With nothing but lists of what roots have revoked, only these are replaced.
-    Raises InvalidRequest.
+    `signed` has the intermediate, its root, and the root's CRL. If `signed` has only CRLs, only these are replaced.
     """
     if REVOKED.search(signed) and not REVOKED.sub("", signed).strip():
         return with_lists(bundle, signed)
-    waiting = bundle.rpartition(_END)[2]
+    pending_key = bundle.rpartition(_END)[2]
     try:
-        wanted, found = spki(_key(waiting)), [*filter(is_authority, x509.load_pem_x509_certificates(signed.encode()))]
-        [own] = (one for one in found if spki(one) == wanted and signs_lists(one))
-        [root] = (one for one in found if one.issuer == one.subject)
-        own.verify_directly_issued_by(root)
-        lists = map(x509.load_pem_x509_crl, map(str.encode, REVOKED.findall(bundle + signed)))
-        [_, *_] = (one for one in lists if one.is_signature_valid(root.public_key()))  # type: ignore[arg-type]
+        pending_spki = spki(_key(pending_key))
+        cas = [*filter(is_authority, x509.load_pem_x509_certificates(signed.encode()))]
+        # Each unpacking raises ValueError unless the expected number of items match.
+        [intermediate] = (ca for ca in cas if spki(ca) == pending_spki and signs_lists(ca))
+        [root] = (ca for ca in cas if ca.issuer == ca.subject)
+        intermediate.verify_directly_issued_by(root)
+        crls = map(x509.load_pem_x509_crl, map(str.encode, REVOKED.findall(bundle + signed)))
+        [_, *_] = (crl for crl in crls if crl.is_signature_valid(root.public_key()))  # type: ignore[arg-type]
     except (ValueError, TypeError, InvalidSignature) as error:
-        told = (
+        expected = (
             "the intermediate certificate for the latest ca-request (a CA certificate with keyUsage keyCertSign and "
             "cRLSign, and a subjectKeyIdentifier)"
         )
         raise InvalidRequest(
-            f"the file must contain, in PEM: {told}, the root certificate, and the root's CRL"
+            f"the file must contain, in PEM: {expected}, the root certificate, and the root's CRL"
         ) from error
-    above, new = (one.public_bytes(Encoding.PEM).decode() for one in (root, own))
-    known = "".join([above, *(one for one in authorities(bundle) if one != above), waiting, new])
-    return with_lists(known, bundle + signed)
+    root_pem, intermediate_pem = (
+        certificate.public_bytes(Encoding.PEM).decode() for certificate in (root, intermediate)
+    )
+    updated = "".join(
+        [root_pem, *(pem for pem in authorities(bundle) if pem != root_pem), pending_key, intermediate_pem]
+    )
+    return with_lists(updated, bundle + signed)
 
 
 def with_lists(bundle: str, lists: str) -> str:
-    """Return the CA with the last list (PEM) of each root elsewhere. Raises InvalidRequest."""
-    found = list[tuple[x509.Name, bytes | None, str]]()
+    """Return the bundle with the last CRL of each offline root. Raises InvalidRequest."""
+    latest = list[tuple[x509.Name, bytes | None, str]]()
     try:
-        for one in REVOKED.findall(bundle + lists):
-            crl = x509.load_pem_x509_crl(one.encode())
-            key = next((id for one in crl.extensions if (id := getattr(one.value, "key_identifier", None))), None)
-            found = [it for it in found if it[0] != crl.issuer or (it[1] != key and it[1] and key)]  # or it has none
-            found.append((crl.issuer, key, one))
+        for pem in REVOKED.findall(bundle + lists):
+            crl = x509.load_pem_x509_crl(pem.encode())
+            key_ids = (getattr(extension.value, "key_identifier", None) for extension in crl.extensions)
+            key_id = next(filter(None, key_ids), None)
+            # A CRL replaces earlier CRLs of the same issuer, unless both have key IDs and these differ.
+            latest = [
+                (issuer, earlier_key_id, earlier_pem)
+                for issuer, earlier_key_id, earlier_pem in latest
+                if issuer != crl.issuer or (earlier_key_id != key_id and earlier_key_id and key_id)
+            ]
+            latest.append((crl.issuer, key_id, pem))
     except ValueError as error:
         raise InvalidRequest(f"a CRL in the file can't be read: {error}. Export the CRL again in PEM format") from error
-    return "".join(one for _, _, one in found) + REVOKED.sub("", bundle)
+    return "".join(pem for _, _, pem in latest) + REVOKED.sub("", bundle)
 
 
 def _name(kind: str, key: x509.SubjectKeyIdentifier) -> x509.Name:
@@ -184,10 +200,10 @@ def _name(kind: str, key: x509.SubjectKeyIdentifier) -> x509.Name:
 
 
 def _make(kind: str, parent: str | None, begin: datetime, life: timedelta, crl_base_url: str = "") -> str:
-    """Return a new CA that `parent` vouches for, or nobody else."""
+    """Return the key and certificate of a new CA in PEM, signed by `parent` or else self-signed."""
     key = make_key(KeyType.EC256)
-    digest = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    name = _name(kind, digest)
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+    name = _name(kind, key_id)
     signer = key
     issuer = name
     if parent:
@@ -197,7 +213,7 @@ def _make(kind: str, parent: str | None, begin: datetime, life: timedelta, crl_b
         x509.CertificateBuilder(issuer, name, key.public_key(), x509.random_serial_number(), begin, begin + life)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0 if parent else 1), critical=True)
         .add_extension(SIGNS_CERTIFICATES, critical=True)
-        .add_extension(digest, critical=False)
+        .add_extension(key_id, critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
     )
     if parent and crl_base_url:

@@ -1,6 +1,6 @@
-"""Rate limits of CAs: as token buckets (the generic cell rate algorithm), as settings, and as CAs have published them.
+"""Rate limits of CAs: token buckets (the generic cell rate algorithm), their settings, and the published values.
 
-Let's Encrypt does the same, so our buckets are a lower bound: at any time, its own hold at least as many tokens.
+Let's Encrypt uses the same algorithm, so these buckets are a lower bound: the CA's always hold at least as many tokens.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
 class Limit(msgspec.Struct, frozen=True):
-    """A bucket of `count` tokens that refills one token at a time, completely within `period` seconds. `full_at` is
-    when it is full again; for an unused bucket, any time in the past."""
+    """A bucket of `count` tokens that refills one token at a time, completely within `period` seconds.
+
+    The methods take `full_at`, the time when the bucket is full again. For an unused bucket, that is any past time.
+    """
 
     count: int
     period: float
@@ -33,8 +35,11 @@ class Limit(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> timedelta:
-        """How much later than us the CA may count: it counts orders when they arrive, and certificates when they are
-        issued. This also covers clock differences between nodes."""
+        """How much later than this server the CA may count a token.
+
+        The CA counts orders when they arrive, and certificates when they are issued. The lag also covers clock
+        differences between nodes.
+        """
         return min(_LAG, self._window / 20)
 
     @property
@@ -44,19 +49,19 @@ class Limit(msgspec.Struct, frozen=True):
     def wait(self, full_at: datetime, at: datetime, count: int = 1, *, keep: float = 0) -> timedelta:
         """Return how long until the last of `count` tokens can be spent, each as soon as possible.
 
-        A share of `keep` of the bucket is left for others.
+        `reserve` is the share of the bucket that is left for other orders.
         """
-        most = max(timedelta(), (self._window - self.interval) - self._window * keep)
-        return max(timedelta(), self._drained(full_at, at) + self.interval * (count - 1) - most)
+        burst = max(timedelta(), (self._window - self.interval) - self._window * keep)
+        return max(timedelta(), self._drained(full_at, at) + self.interval * (count - 1) - burst)
 
     def spend(self, full_at: datetime, at: datetime) -> datetime:
         """Return the new `full_at` after spending a token; an empty bucket stays empty."""
-        counted = at + self.lag
-        known = full_at if full_at <= self.latest(at) else counted
-        return min(max(known, counted) + self.interval, counted + self._window)
+        counted_at = at + self.lag
+        trusted_full_at = full_at if full_at <= self.latest(at) else counted_at
+        return min(max(trusted_full_at, counted_at) + self.interval, counted_at + self._window)
 
     def latest(self, at: datetime) -> datetime:
-        """Return the latest `full_at` that can be right: a later one was noted by a clock that was ahead."""
+        """Return the latest plausible `full_at`. A later value was recorded by a clock that was ahead."""
         return at + self._window + self.lag + timedelta(seconds=SKEW)
 
     def left(self, full_at: datetime, at: datetime) -> int:
@@ -64,8 +69,8 @@ class Limit(msgspec.Struct, frozen=True):
         return max(0, (self._window - self._drained(full_at, at)) // self.interval)
 
     def _drained(self, full_at: datetime, at: datetime) -> timedelta:
-        known = full_at if full_at <= self.latest(at) else at
-        return max(timedelta(), min(known - at, self._window + self.lag))
+        trusted_full_at = full_at if full_at <= self.latest(at) else at
+        return max(timedelta(), min(trusted_full_at - at, self._window + self.lag))
 
     @property
     def per(self) -> str:
@@ -78,7 +83,7 @@ class Limit(msgspec.Struct, frozen=True):
 
 
 class LimitKind(enum.StrEnum):
-    """What is limited. The value is the name of the setting."""
+    """The kinds of rate limits at a CA. The value is the name of the setting."""
 
     ORDERS = "new_orders"
     DOMAIN = "certificates_per_domain"
@@ -92,10 +97,9 @@ class Exempt(enum.StrEnum):
 
     NONE = "none"
     ARI = "ari"
-    """Orders that specify which certificate they replace, in the window that the CA suggests (RFC 9773), from all
-    limits but `consecutive_failures`."""
+    """Orders that replace a certificate in its ARI window (RFC 9773), from all limits but `consecutive_failures`."""
     ALL = "all"
-    """Those, and other orders for exactly the names of an earlier certificate: from limits of orders and domains."""
+    """As ARI. Other orders for exactly the names of an earlier certificate are exempt from order and domain limits."""
 
 
 @attrs.frozen(kw_only=True)
@@ -151,15 +155,15 @@ def preset_for(host: str) -> Limits:
 
 FEW_ORDERS = 8
 MOST_ORDERS = 500
-"""The number of orders at once that every CA takes, and the most that we place."""
+"""The number of concurrent orders that every CA accepts, and the most that this server places."""
 
 _REQUESTS = 7  # for an order with one name
 
 
 class Speed(msgspec.Struct, frozen=True):
-    """Requests per second: those to begin with, and the most that a CA is known to take.
+    """The requests per second to start with, and the maximum that a CA is known to accept.
 
-    `apart`: the most of those that it counts by themselves, by the name of their resource in its directory.
+    `max_by_resource` has the maximum rates of resources with their own limit, by their name in the ACME directory.
     """
 
     start: float
@@ -173,25 +177,30 @@ _SPEEDS = {
     "acme-staging-v02.api.letsencrypt.org": Speed(18, 18, _APART),
     "acme.zerossl.com": Speed(6, 6),
 }
-"""Let's Encrypt takes 250, of new nonces 20 and of revocations 10, and its staging environment 20
-(https://letsencrypt.org/docs/rate-limits/, "Overall Requests Limit", and /docs/staging-environment/), ZeroSSL 7
-(go-acme/lego, certificate/certificates.go)."""
+"""Let's Encrypt accepts 250 requests, 20 new nonces and 10 revocations per second; its staging environment 20.
+
+See https://letsencrypt.org/docs/rate-limits/ ("Overall Requests Limit") and /docs/staging-environment/. ZeroSSL accepts
+7 (go-acme/lego, certificate/certificates.go).
+"""
 _UNKNOWN = Speed(18, 1000)
 
 
 def speed_for(host: str) -> Speed:
-    """Return the known speed of the CA whose directory is on that host."""
+    """Return the known request rates of the CA whose directory is on that host."""
     return _SPEEDS.get(host.lower(), _UNKNOWN)
 
 
 def time_for_orders(number: int, each: float, rate: float, at_once: int) -> float:
-    """Return how many seconds a CA needs for orders of `each` seconds, if it keeps up with `rate` requests per second.
+    """Estimate how long a CA needs for many orders, if it keeps up with `rate` requests per second.
 
-    `at_once` are in progress, or 0: each that is done lets us place one more at once, as issuance/rate_limiter.py does.
+    If `max_concurrency` is 0, each finished order raises the concurrency by one, as in issuance/rate_limiter.py.
     """
-    first = at_once or FEW_ORDERS
-    last = min(first + number, at_once or MOST_ORDERS)
-    in_parallel = each * (math.log(last / first) + (number - (last - first)) / last)
+    initial_concurrency = at_once or FEW_ORDERS
+    final_concurrency = min(initial_concurrency + number, at_once or MOST_ORDERS)
+    in_parallel = each * (
+        math.log(final_concurrency / initial_concurrency)
+        + (number - (final_concurrency - initial_concurrency)) / final_concurrency
+    )
     return max(each, number * _REQUESTS / rate, in_parallel)
 
 
@@ -204,16 +213,16 @@ class ProfileLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClientAuth(enum.Enum):
-    """What a CA makes of a CSR for a certificate that can identify a client, too."""
+    """How a CA handles a CSR that also requests client authentication."""
 
     UNKNOWN = enum.auto()
     LEFT_OUT = enum.auto()
     REFUSED = enum.auto()
-    """After all challenges."""
+    """The CA refuses the CSR, but only after all challenges."""
 
 
 class KnownCa(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known about one CA. The defaults mean that nothing is."""
+    """The known capabilities of a CA. The defaults apply to unknown CAs."""
 
     profiles: Mapping[str, ProfileLimits] = {}  # the default one has the key ""
     takes_lifetime: bool | None = None  # whether orders may request a lifetime (`notAfter`)
@@ -247,5 +256,5 @@ _KNOWN = {
 
 
 def known_ca(caa_identities: Collection[str]) -> KnownCa:
-    """Return what is known about the CA with these names."""
+    """Return the known capabilities of the CA with these CAA identities."""
     return next((_KNOWN[name] for name in caa_identities if name in _KNOWN), KnownCa())

@@ -1,12 +1,12 @@
-"""The plan of each renewal: when and why, based on everything that affects it.
+"""Plans when each certificate is renewed, and gives the reason.
 
-In this order: its `renewal_date`; the window that its CA suggests (RFC 9773); earlier failures; the configured
-calendar. None of them can delay a renewal until it is too late: `Life` defines the limits. And none can cause one right
-after another, whatever is wrong with a window, a date or a CA.
+The inputs apply in this order: the certificate's `renewal_date`, the CA's ARI window (RFC 9773), earlier failures, and
+the renewal calendar. None of them can delay a renewal until it is too late: `ValidityPeriod` defines the limits. Nor
+can a faulty window, date or CA cause one renewal right after another.
 
-The time in the window is drawn once, from a hash of the certificate's identity, so that it is the same on every node
-and in every run, and a fleet spreads evenly over the window. Drawing again in each run would move everything to the
-window's start.
+The time in the window is derived from a hash of the certificate's identity. It is thus the same on every node and in
+every run, and a fleet spreads evenly over the window. Drawing a new random time in each run would move all renewals to
+the window's start.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from acme_manager.domain.clock_skew import is_ahead
 from acme_manager.domain.times import format_time, from_milliseconds, parse_time
 from acme_manager.errors import InvalidRequest
 
-_LONGEST_PAUSE = timedelta(days=199)  # between two attempts: half the life of any certificate of a public CA
+_LONGEST_PAUSE = timedelta(days=199)  # half the maximum lifetime at a public CA
 
 
 class Suggestion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The window in which a CA wants a certificate renewed (RFC 9773), and the URL of its explanation.
 
-    `revoked`: the CA has said so by revoking the certificate, at `start`.
+    `revoked` means that the window results from the CA's revocation of the certificate, at `start`.
     """
 
     start: datetime
@@ -41,44 +41,44 @@ class Suggestion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     revoked: bool = False
 
     def covers(self, at: datetime) -> bool:
-        """Return whether this is the time in which CAs exempt the renewal from their rate limits."""
+        """Return True if the time is within the window, when CAs exempt the renewal from their rate limits."""
         return self.start <= at < self.end
 
 
 class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The state of a certificate's renewal. Times are aware, None if not set.
+    """The state of a certificate's renewal. Times are aware, and None if not set.
 
-    `leaf` is the fingerprint of the certificate that it is about: it does not apply to any other. `noted_at` is when
-    `ask_at` or `retry_at` was determined.
+    `leaf` is the fingerprint of the only certificate that the state applies to. `noted_at` is when `ask_at` or
+    `retry_at` was determined.
     """
 
     leaf: str = ""
-    ari_id: str = ""  # by which its CA knows it (RFC 9773 section 4.1); empty: not read from storage yet
+    ari_id: str = ""  # RFC 9773 section 4.1; empty: not read from storage yet
     ari: Suggestion | None = None
-    ask_at: datetime | None = None  # when to ask the CA again; None: not asked yet
-    ask_failures: int = 0  # consecutive requests to the CA without an answer
+    ask_at: datetime | None = None  # the next ARI poll; None: not polled yet
+    ask_failures: int = 0  # consecutive failed ARI polls
     failures: int = 0  # consecutive failed renewals
     error: str = ""  # of the last failure, as a sentence
-    cause: str = ""  # of the last failure, its kind (domain/causes.py)
+    cause: str = ""  # of the last failure (domain/causes.py)
     cure: str = ""
     runbook_key: str = ""  # of the advice for the last failure; empty: the same as `cause`
     retry_at: datetime | None = None
-    waits_for: str = ""  # the CA's rate limit that it is waiting for
-    forced: str = ""  # why it must be renewed now, whatever the calendar says
-    forced_at: datetime | None = None  # when that has to be, if not now; then all else applies, too
+    waits_for: str = ""  # the CA's rate limit that delays the renewal
+    forced: str = ""  # why the certificate must be renewed now, regardless of the calendar
+    forced_at: datetime | None = None  # the time of a forced renewal, if not now; then all other rules apply too
     noted_at: datetime | None = None
 
     def of(self, leaf: str) -> RenewalState:
-        """Return the state if it is about this certificate, otherwise an empty one."""
+        """Return this state if it belongs to the certificate with this fingerprint, otherwise an empty state."""
         return self if self.leaf == leaf else RenewalState(leaf=leaf)
 
     def at(self, now: datetime) -> RenewalState:
-        """Return the state without attempts that a clock which was ahead has noted: when to repeat them is unknown."""
+        """Return the state without attempts recorded by a clock that was ahead: their retry times are invalid."""
         latest = max(filter(None, (self.ask_at, self.retry_at)), default=None)
         if latest is None:
             return self
-        noted_at = self.noted_at or latest - _LONGEST_PAUSE  # older nodes don't say when it was
-        if not is_ahead(noted_at.timestamp(), now.timestamp()):
+        recorded_at = self.noted_at or latest - _LONGEST_PAUSE  # older nodes don't record it
+        if not is_ahead(recorded_at.timestamp(), now.timestamp()):
             return self
         return RenewalState(
             leaf=self.leaf, ari_id=self.ari_id, ari=self.ari, forced=self.forced, forced_at=self.forced_at
@@ -113,7 +113,7 @@ def _seconds(at: datetime | None) -> float:
 _DAY = timedelta(days=1)
 _WEEKEND = frozenset({5, 6})
 _SHORT_LIFE = timedelta(days=10)
-_EARLY = 0.29  # of the lifetime: 60 days before expiry fit 90 days, also without the second that CAs leave out
+_EARLY = 0.29  # of the lifetime; allows 60 days before the expiry of 90 days less a second
 _MOST_DAYS = 36500
 
 
@@ -156,8 +156,11 @@ def spread(key: str) -> float:
 
 
 class Draw(msgspec.Struct, frozen=True, kw_only=True):
-    """A time drawn from a window. `fits` is false if a share of the lifetime was used instead of `renewal_days`; `at`
-    differs from `drawn` if that was on a weekend."""
+    """A renewal time within a window.
+
+    `fits` is False if a share of the lifetime was used instead of `renewal_days`. `at` differs from `drawn` if the
+    drawn time was on a weekend.
+    """
 
     at: datetime
     drawn: datetime
@@ -167,10 +170,10 @@ class Draw(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw(not_before: datetime, not_after: datetime, window: RenewalWindow, key: str) -> Draw:
-    """Return when to renew, and how that was determined.
+    """Return the renewal time within the window, and how it was determined.
 
-    A window that begins in the first part of the lifetime does not fit: CAs shorten lifetimes, and settings stay. Then
-    a share of the lifetime is used: the last third, or the last half if it is under ten days
+    A window that begins in the first part of the lifetime does not fit: CAs shorten lifetimes, while settings stay.
+    Then a share of the lifetime is used: the last third, or the last half if the lifetime is under ten days
     (https://letsencrypt.org/docs/integration-guide/ recommends renewal after two thirds).
     """
     lifetime = not_after - not_before
@@ -195,29 +198,32 @@ def _on_a_weekday(at: datetime, start: datetime, end: datetime) -> datetime:
     """Move a time on a weekend to the nearest weekday inside the window, if there is one."""
     if at.weekday() not in _WEEKEND:
         return at
-    moved = (at + days * _DAY for days in (-1, 1, -2, 2))
-    return next((one for one in moved if start <= one <= end and one.weekday() not in _WEEKEND), at)
+    candidates = (at + days * _DAY for days in (-1, 1, -2, 2))
+    return next(
+        (candidate for candidate in candidates if start <= candidate <= end and candidate.weekday() not in _WEEKEND), at
+    )
 
 
-_PAUSE = timedelta(hours=6)  # minimum between two renewals of a certificate that nobody asks for
-_SHORTEST_PAUSE = timedelta(seconds=5)  # the same, however little life is left: CAs cut it at their own expiry
+_PAUSE = timedelta(hours=6)  # between two automatic renewals of a certificate
+_SHORTEST_PAUSE = timedelta(seconds=5)  # even if the CA's own expiry leaves almost no lifetime
 _YEARS = range(1971, 9000)  # Go's unset time is in year 1, and 9999 means no expiry (RFC 5280 4.1.2.5)
 MAX_LIFETIME_DAYS = 36500  # longer requests count as this, since dates and CAs overflow
 _USUAL_LIFE = 90 * _DAY  # assumed for records without `days`
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """What the configuration says about renewals."""
+    """The configured default renewal window, and the renewal calendar."""
 
     window: str  # common.cert_days_renewal
     calendar: Calendar = msgspec.field(default_factory=Calendar)
 
 
 class RenewalPlan(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """When to renew and why: `code` for programs, `reason` for people; `due` is drawn from the window `start` to `end`.
+    """When to renew, and why. `due` is picked from the window `start` to `end`; `reason` is for display.
 
-    Codes: `window`, `share` (of the lifetime), `stored` (another program's date), `ari`, `ari_late`, `last_moment`,
-    `retry`, `calendar` (moved to an allowed time), `overridden` (no allowed time before it is too late), `forced`.
+    `code` is one of: `window`, `share` (of the lifetime), `stored` (another program's date), `ari`, `ari_late`,
+    `last_moment`, `retry`, `calendar` (moved to an allowed time), `overridden` (no allowed time before it is too late),
+    `forced`.
     """
 
     due: datetime
@@ -235,7 +241,7 @@ class Life(msgspec.Struct, frozen=True):
 
     @property
     def length(self) -> timedelta:
-        """Never negative."""
+        """The lifetime, which is never negative."""
         return max(self.end - self.start, timedelta())
 
     @property
@@ -254,25 +260,25 @@ class Life(msgspec.Struct, frozen=True):
         return self.end - self.length / 4
 
     def patience(self, now: datetime) -> timedelta:
-        """Return how long an order for the next certificate may take: another one has to fit in before expiry.
+        """Return how long an order for the next certificate may take, so that a second order fits in before expiry.
 
-        It is a tenth of the lifetime at least, at most a day, or one that is late would never be waited for.
+        The minimum is a tenth of the lifetime or a day, whichever is less. Otherwise a late order could never finish.
         """
         return max((self.end - now) / 2, min(self.length / 10, _DAY))
 
 
 def life_of(certificate: Certificate) -> Life | None:
-    """Return the lifetime according to the record; None if it has no readable and plausible expiry date."""
+    """Return the validity period according to the record; None if it has no readable and plausible expiry date."""
     try:
         end = parse_time(certificate.expires)
-        # An issuer may have shortened an absurd request. Without an issue date, nothing else tells the lifetime.
+        # An issuer may have shortened an absurd request. Without an issue date, `days` is the only source.
         days = min(certificate.days, MAX_LIFETIME_DAYS) if certificate.issued_at else certificate.days
         start = end - (days * _DAY or _USUAL_LIFE)
         changed = from_milliseconds(certificate.updated_at) if certificate.updated_at else start
         issued = from_milliseconds(certificate.issued_at) if certificate.issued_at else min(start, changed)
     except (ValueError, OverflowError, OSError):  # raised for years that datetime does not support
         return None
-    # A clock that was ahead may have noted that it was issued after its expiry.
+    # A clock that was ahead may have recorded an issue time after the expiry.
     return Life(issued if issued < end else start, end) if end.year in _YEARS else None
 
 
@@ -282,88 +288,92 @@ def plan(certificate: Certificate, state: RenewalState, policy: Policy, now: dat
     The result is the same on every node for the same arguments, and does not change until the renewal is due. An
     overdue renewal that waits for an allowed time can start as soon as there is one.
     """
-    life = life_of(certificate)
+    validity = life_of(certificate)
     state = state.of(certificate.fingerprint).at(now)
     key = certificate.id.key
-    if state.forced and (state.forced_at is None or life is None):
-        return _forced(state, life or Life(now, now), now)
-    if life is None:
+    if state.forced and (state.forced_at is None or validity is None):
+        return _forced(state, validity or Life(now, now), now)
+    if validity is None:
         return None
-    planned = _configured(certificate, policy, life)
+    planned = _configured(certificate, policy, validity)
     if state.ari is not None:
-        planned = _suggested(planned, state.ari, life, certificate)
+        planned = _suggested(planned, state.ari, validity, certificate)
     if state.forced_at is not None and state.forced_at < planned.due:
         planned = replace(planned, due=state.forced_at, code="forced", reason=state.forced)
-    pause_ends = life.start + min(life.length / 20, _PAUSE)
-    if certificate.renewal_count and planned.due < pause_ends:
-        why = f"{planned.reason}; not before {_moment(pause_ends)}, because the certificate has just been renewed"
-        planned = replace(planned, due=pause_ends, reason=why)
-    if planned.due > life.last_moment:
-        why = f"{planned.reason}; no later than {_moment(life.last_moment)}, to leave time for another attempt"
-        planned = replace(planned, due=life.last_moment, code="last_moment", reason=why)
-    if certificate.renewal_count and planned.due < life.start + _SHORTEST_PAUSE:
-        planned = replace(planned, due=life.start + _SHORTEST_PAUSE)
+    earliest_renewal = validity.start + min(validity.length / 20, _PAUSE)
+    if certificate.renewal_count and planned.due < earliest_renewal:
+        reason = (
+            f"{planned.reason}; not before {_moment(earliest_renewal)}, because the certificate has just been renewed"
+        )
+        planned = replace(planned, due=earliest_renewal, reason=reason)
+    if planned.due > validity.last_moment:
+        reason = f"{planned.reason}; no later than {_moment(validity.last_moment)}, to leave time for another attempt"
+        planned = replace(planned, due=validity.last_moment, code="last_moment", reason=reason)
+    if certificate.renewal_count and planned.due < validity.start + _SHORTEST_PAUSE:
+        planned = replace(planned, due=validity.start + _SHORTEST_PAUSE)
     if state.retry_at is not None and state.retry_at > planned.due:
         planned = replace(planned, due=state.retry_at, code="retry", reason=_tries(state, state.retry_at))
-    return _fit_calendar(planned, state, policy.calendar, life, key, now)
+    return _fit_calendar(planned, state, policy.calendar, validity, key, now)
 
 
 def client_due(life: Life, plan: RenewalPlan) -> datetime:
-    """Return when an ACME client should renew: most do so in the last third, or in the window that we suggest."""
+    """Return when an ACME client should renew. Most renew in the last third, or in the suggested ARI window."""
     return max(plan.end, life.end - life.length / 3)
 
 
 def client_late(life: Life, plan: RenewalPlan) -> datetime:
-    """Return when it should have done so: it has a day longer, since many run only once or twice a day."""
+    """Return when an ACME client's renewal is overdue. It gets a day more, since many run only once or twice a day."""
     return client_due(life, plan) + min(_DAY, life.length / 20)
 
 
 def renewal_date(certificate: Certificate, default: str) -> str:
-    """Return the `renewal_date` for an otherwise complete record; `default` is used if it has no `renewal_days`.
+    """Return the `renewal_date` for an otherwise complete record; empty if the record has no expiry date.
 
-    It is based on the same lifetime as `plan`, so that both agree. Empty for a record without an expiry date.
+    `default_window` is used if the record has no `renewal_days`. The date is based on the same lifetime as
+    `plan_renewal`, so that both agree.
     """
-    life = life_of(certificate)
-    return "" if life is None else format_time(_drawn(certificate, default, life)[0].at)
+    validity = life_of(certificate)
+    return "" if validity is None else format_time(_drawn(certificate, default, validity)[0].at)
 
 
 def _forced(state: RenewalState, life: Life, now: datetime) -> RenewalPlan:
-    tried = f"; {_tries(state, state.retry_at)}" if state.retry_at is not None else ""
+    retry_note = f"; {_tries(state, state.retry_at)}" if state.retry_at is not None else ""
     return RenewalPlan(
-        due=state.retry_at or now, code="forced", reason=state.forced + tried, start=life.start, end=life.end
+        due=state.retry_at or now, code="forced", reason=state.forced + retry_note, start=life.start, end=life.end
     )
 
 
 def _configured(certificate: Certificate, policy: Policy, life: Life) -> RenewalPlan:
-    drawn, text = _drawn(certificate, policy.window, life)
-    code, reason = _words(drawn, text, life)
-    at = drawn.at
+    picked, renewal_days = _drawn(certificate, policy.window, life)
+    code, reason = _words(picked, renewal_days, life)
+    due = picked.at
     note = ""
     try:
-        at = parse_time(certificate.renewal_date)
+        due = parse_time(certificate.renewal_date)
     except ValueError:
         # The Go original stores dates that it can't read again, and never renews those certificates.
         note = "; the stored renewal_date can't be read"
-    if abs(at - drawn.at) > life.length / 20 and not drawn.start <= at <= drawn.end:
+    if abs(due - picked.at) > life.length / 20 and not picked.start <= due <= picked.end:
         code = "stored"
         reason = "the renewal_date stored with the certificate"
-    elif abs(at - drawn.at) < timedelta(seconds=2) and drawn.at != drawn.drawn:
-        note += f"; moved from {drawn.drawn:%a} to {drawn.at:%a}"
-    return RenewalPlan(due=at, code=code, reason=intern(reason + note), start=drawn.start, end=drawn.end)
+    elif abs(due - picked.at) < timedelta(seconds=2) and picked.at != picked.drawn:
+        note += f"; moved from {picked.drawn:%a} to {picked.at:%a}"
+    return RenewalPlan(due=due, code=code, reason=intern(reason + note), start=picked.start, end=picked.end)
 
 
 def _drawn(certificate: Certificate, default: str, life: Life) -> tuple[Draw, str]:
-    """Return the time according to `renewal_days`, and the value used for these."""
-    text = certificate.renewal_days or default
+    """Return the renewal time, and the `renewal_days` value from which it was computed."""
+    renewal_days = certificate.renewal_days or default
     try:
-        window = parse_window(text)
+        window = parse_window(renewal_days)
     except InvalidRequest:  # a record that another program wrote
-        text = default
-        window = parse_window(text)
-    return draw(life.start, life.end, window, certificate.id.key), text
+        renewal_days = default
+        window = parse_window(renewal_days)
+    return draw(life.start, life.end, window, certificate.id.key), renewal_days
 
 
 def _words(drawn: Draw, text: str, life: Life) -> tuple[str, str]:
+    """Return the code and the reason of a plan that follows `renewal_days`."""
     if drawn.fits:
         return "window", f"{text} days before expiry"
     share = "half" if short_lived(life.length) else "third"
@@ -384,79 +394,88 @@ def _span(length: timedelta) -> str:
 
 
 def _suggested(planned: RenewalPlan, ari: Suggestion, life: Life, certificate: Certificate) -> RenewalPlan:
-    """Follow the CA's suggestion: a uniformly random time in its window (RFC 9773 section 4.2). The backstop is for CAs
-    that suggest a time too late."""
-    at = ari.start + (ari.end - ari.start) * spread(f"{certificate.id.key} {ari.start.timestamp():.0f}")
-    said = f"the CA suggests renewal between {_moment(ari.start)} and {_moment(ari.end)} (ARI)"
+    """Move a plan to a uniformly random time in the CA's ARI window (RFC 9773 section 4.2).
+
+    If the CA suggests a time that is too late, `ValidityPeriod.ari_deadline` applies.
+    """
+    suggested = ari.start + (ari.end - ari.start) * spread(f"{certificate.id.key} {ari.start.timestamp():.0f}")
+    reason = f"the CA suggests renewal between {_moment(ari.start)} and {_moment(ari.end)} (ARI)"
     if ari.revoked:
-        said = f"the CA revoked the certificate at {_moment(ari.start)}"
+        reason = f"the CA revoked the certificate at {_moment(ari.start)}"
     latest = max(planned.due, life.backstop)
-    if at <= latest:
-        return RenewalPlan(due=at, code="ari", reason=said, start=ari.start, end=ari.end)
+    if suggested <= latest:
+        return RenewalPlan(due=suggested, code="ari", reason=reason, start=ari.start, end=ari.end)
     return replace(
         planned,
         due=latest,
         code="ari_late",
-        reason=f"{said}, but that is too close to expiry, so the renewal is earlier",
+        reason=f"{reason}, but that is too close to expiry, so the renewal is earlier",
     )
 
 
 def _tries(state: RenewalState, again: datetime) -> str:
-    tried = f"failed {state.failures} times" if state.failures > 1 else "failed once"
+    summary = f"failed {state.failures} times" if state.failures > 1 else "failed once"
     if not state.failures:
-        tried = f"could not be attempted: {state.error}"
-    return f"{tried}, next attempt at {_moment(again)}"
+        summary = f"could not be attempted: {state.error}"
+    return f"{summary}, next attempt at {_moment(again)}"
 
 
 def _fit_calendar(
     planned: RenewalPlan, state: RenewalState, calendar: Calendar, life: Life, key: str, now: datetime
 ) -> RenewalPlan:
-    """Move a renewal whose time is not allowed: to a later time if that is not too late, otherwise to an earlier one.
+    """Move a renewal that the calendar forbids: to a later time if that is not too late, otherwise to an earlier time.
 
-    The new time depends only on the planned one, so it is always the same. Only an overdue renewal that is looked at
-    when renewals are not allowed gets a different one.
+    The new time depends only on the planned time, so it is stable. It differs only for an overdue renewal that is
+    planned while renewals are forbidden.
     """
     latest = life.safe if state.ari is None else min(life.safe, state.ari.end)
-    against = calendar.against(planned.due)
-    against_now = calendar.against(now)
-    if against is not None:
-        at = _later(calendar, planned.due, latest, key)
-        if at is None:
-            at = _earlier(calendar, planned.due, max(life.start + life.length / 3, state.retry_at or life.start), key)
-            at = None if at is None or (at <= now and against_now is not None) else at
-        if at is None:
-            return _overridden(planned, against)
-        planned = _moved(planned, at, against)
-    if planned.due > now or against_now is None:
+    restriction = calendar.against(planned.due)
+    current_restriction = calendar.against(now)
+    if restriction is not None:
+        allowed_at = _later(calendar, planned.due, latest, key)
+        if allowed_at is None:
+            allowed_at = _earlier(
+                calendar, planned.due, max(life.start + life.length / 3, state.retry_at or life.start), key
+            )
+            if allowed_at is not None and allowed_at <= now and current_restriction is not None:
+                allowed_at = None
+        if allowed_at is None:
+            return _overridden(planned, restriction)
+        planned = _moved(planned, allowed_at, restriction)
+    if planned.due > now or current_restriction is None:
         return planned
-    at = _later(calendar, now, latest, key)
-    return _overridden(planned, against_now) if at is None else _moved(planned, at, against_now)
+    allowed_at = _later(calendar, now, latest, key)
+    return (
+        _overridden(planned, current_restriction)
+        if allowed_at is None
+        else _moved(planned, allowed_at, current_restriction)
+    )
 
 
 def _later(calendar: Calendar, at: datetime, latest: datetime, key: str) -> datetime | None:
     """Return a time in the first day of the next allowed period, different for each certificate that waits for it."""
-    opening = calendar.next_allowed(at, latest)
-    if opening is None:
+    period = calendar.next_allowed(at, latest)
+    if period is None:
         return None
-    return opening.start + min(opening.end - opening.start, _DAY) * spread(key)
+    return period.start + min(period.end - period.start, _DAY) * spread(key)
 
 
 def _earlier(calendar: Calendar, at: datetime, earliest: datetime, key: str) -> datetime | None:
     """Return a time in the last day of the previous allowed period."""
-    opening = calendar.last_allowed(at, earliest)
-    if opening is None:
+    period = calendar.last_allowed(at, earliest)
+    if period is None:
         return None
-    return opening.end - min(opening.end - opening.start, _DAY) * (1 - spread(key))
+    return period.end - min(period.end - period.start, _DAY) * (1 - spread(key))
 
 
 def _moved(planned: RenewalPlan, at: datetime, against: str) -> RenewalPlan:
-    why = f"{planned.reason}; moved from {_moment(planned.due)} because of {against}"
-    return replace(planned, due=at, code="calendar", reason=why)
+    reason = f"{planned.reason}; moved from {_moment(planned.due)} because of {against}"
+    return replace(planned, due=at, code="calendar", reason=reason)
 
 
 def _overridden(planned: RenewalPlan, against: str) -> RenewalPlan:
-    why = f"{planned.reason}; overrides {against}, because waiting would risk expiry"
-    return replace(planned, code="overridden", reason=why)
+    reason = f"{planned.reason}; overrides {against}, because waiting would risk expiry"
+    return replace(planned, code="overridden", reason=reason)
 
 
 def _moment(at: datetime) -> str:

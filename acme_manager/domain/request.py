@@ -1,4 +1,4 @@
-"""Requests: their decoded bodies, whose sizes the API document shows, and the findings of a check."""
+"""The bodies of API requests, with the size limits that OpenAPI shows, and the results of preflight checks."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _NAMES_SHOWN = 10
 
 
 def _limit(default: Any, *mistakes: str) -> Any:
-    """A field that limits what a request allows, with names that people use for it by mistake.
+    """Declare a request field that restricts permissions, with the names that users give it by mistake.
 
-    Unknown fields are ignored, but one that looks like this one is refused (api/bodies.py).
+    Unknown fields are ignored, but a field that resembles this one is refused (api/bodies.py).
     """
     return attrs.field(default=default, metadata={MISTAKES: mistakes})
 
@@ -35,10 +35,10 @@ class RenewParams:
     name: str = ""
 
     def id_for(self, owner: str) -> CertificateId:
-        """Return which of an owner's certificates it is. Raises InvalidRequest if that is not specified."""
+        """Return the ID of the owner's certificate that the request names. Raises InvalidRequest if it names none."""
         if not (self.name or (self.issuer and self.domain)):
-            where = "domain" if self.issuer else "issuer"
-            raise InvalidRequest("specify the certificate by its 'name', or by 'issuer' and 'domain'", where)
+            field = "domain" if self.issuer else "issuer"
+            raise InvalidRequest("specify the certificate by its 'name', or by 'issuer' and 'domain'", field)
         return CertificateId(owner, self.issuer, self.domain, self.name)
 
 
@@ -101,7 +101,7 @@ class TokenParams:
     )
     issuers: tuple[str, ...] = _limit((), "allowed_issuers")
     purpose: str = ""
-    renewable_for: str = ""  # as `duration`; empty: only an administrator replaces it
+    renewable_for: str = ""  # like `duration`; empty: only an administrator can replace the token
     keep_secret: bool = False  # PUT only
 
 
@@ -168,18 +168,18 @@ class OperationParams:
     key_types: tuple[str, ...] = ()  # ec256, rsa2048, ...
     serials: tuple[str, ...] = texts(2 * SELECTION_TEXT, SERIALS)  # hexadecimal, with or without colons
     labels: tuple[str, ...] = ()  # name=value, or name; all must match
-    ari: bool = False  # those that the CA wants renewed early (RFC 9773)
+    ari: bool = False  # certificates that the CA wants renewed early (RFC 9773)
     issued_before: str = ""  # RFC 3339
     preview: bool = False  # only report what would happen
-    revoke: bool = False  # replace: revoke the old one once the new one is stored
+    revoke: bool = False  # replace: revoke the old certificate once the new one is stored
     reason: str = ""  # for the revocation: a code of RFC 5280, by number or name
     same_key: bool = False  # replace, with reason keyCompromise: hosts may keep their keys
     end_tokens: tuple[str, ...] = ()  # replace, with reason keyCompromise: IDs of tokens to revoke first
-    to: str = ""  # move: the issuer to get them from; transfer: their new owner
+    to: str = ""  # move: the new issuer; transfer: the new owner
     new_key_type: str = ""  # replace: ec256, rsa3072, ...
-    days: int = 0  # replace: spread over so many; 0: as fast as the CAs allow
+    days: int = 0  # replace: spread over this many days; 0: as fast as the CAs allow
     any_time: bool = False  # replace, with days or share: also when `common.renewal_windows` allows no renewals
-    share: int = 0  # replace: a drill with so many percent of them
+    share: int = 0  # replace: a drill on this percentage of the selection
 
 
 @attrs.frozen(kw_only=True)
@@ -195,13 +195,15 @@ class LabelParams(OperationParams):
 
     @classmethod
     def of(cls, selection: OperationParams, **change: tuple[str, ...]) -> LabelParams:
-        """Return a change of the labels of what is selected."""
+        """Return the parameters of a label change for the selected certificates."""
         return cls(**attrs.asdict(selection), **change)  # type: ignore[arg-type]  # its own fields
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One result. `ok` is None if the check could not be made; `remedy` is what to do if it failed, and `record` is the
-    DNS record to create if that helps, as a line of a zone file."""
+    """The result of one check. `ok` is None if the check could not be made.
+
+    `remedy` is the advice after a failure. `record` is a DNS record that would fix it, as a line of a zone file.
+    """
 
     check: str
     ok: bool | None
@@ -211,25 +213,25 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def merged(findings: Iterable[tuple[str, Finding]]) -> list[Finding]:
-    """Combine the same finding about several names into one, with the names in front."""
+    """Combine equal results for several names into one result, with the names in front of its detail."""
     names: dict[Finding, list[str]] = {}
-    for name, finding in findings:
-        names.setdefault(finding, []).append(name)
+    for name, result in findings:
+        names.setdefault(result, []).append(name)
     return [
-        msgspec.structs.replace(finding, detail=f"{listed(about)}: {finding.detail}")
-        for finding, about in names.items()
+        msgspec.structs.replace(result, detail=f"{listed(affected_names)}: {result.detail}")
+        for result, affected_names in names.items()
     ]
 
 
 def listed(names: Iterable[object]) -> str:
-    """Return some names, and how many more there are."""
+    """Return the first names, separated by commas, and the number of further names."""
     texts = list(map(str, names))
     more = f" and {len(texts) - _NAMES_SHOWN} more" if len(texts) > _NAMES_SHOWN else ""
     return ", ".join(texts[:_NAMES_SHOWN]) + more
 
 
 class Reason(enum.IntEnum):
-    """The reason codes, with the RFC's names. CAs accept only some of them from subscribers."""
+    """The revocation reasons of RFC 5280, with the RFC's names. CAs accept only some of them from subscribers."""
 
     unspecified = 0
     keyCompromise = 1  # noqa: N815 the RFC's name
@@ -247,8 +249,8 @@ def parse_reason(text: str) -> Reason | None:
     """Parse a number or a name, ignoring case; None if it is empty. Raises InvalidRequest."""
     if not text:
         return None
-    found = next((one for one in Reason if text.lower() in {one.name.lower(), str(one.value)}), None)
-    if found is None:
-        known = ", ".join(f"{one.name} ({one.value})" for one in Reason)
-        raise InvalidRequest(f"'reason' must be the name or number of a revocation reason: {known}", "reason")
-    return found
+    match = next((reason for reason in Reason if text.lower() in {reason.name.lower(), str(reason.value)}), None)
+    if match is None:
+        choices = ", ".join(f"{reason.name} ({reason.value})" for reason in Reason)
+        raise InvalidRequest(f"'reason' must be the name or number of a revocation reason: {choices}", "reason")
+    return match

@@ -90,7 +90,7 @@ def find_entry(key: str) -> Entry | None:
 
 
 def entry_of(key: str) -> Entry:
-    """Return the entry as `find_entry` does. Raises KeyError if there is none."""
+    """Return the entry as `find_runbook_entry` does. Raises KeyError if there is none."""
     entry = find_entry(key)
     if entry is None:
         raise KeyError(key)

@@ -18,9 +18,10 @@ def known_trouble(
     for_owner: bool = False,
     **more: Any,
 ) -> Trouble:
-    """Return an alert with the title and advice of a runbook entry. `names` go into the title, `why` before the advice.
+    """Return an alert with the title and advice of a runbook entry.
 
-    With `for_owner`, the advice is the one for users who don't administer the server, if the entry has such advice.
+    `names` go into the title, and `reason` precedes the advice. With `for_owner`, the entry's advice for users is used,
+    if it has any.
     """
     entry = entry_of(runbook_key)
     advice = entry.user_advice if for_owner and entry.user_advice else entry.standing
@@ -30,9 +31,9 @@ def known_trouble(
 
 def as_sentence(text: object) -> str:
     """Return a text with a capital first letter and final punctuation; empty text stays empty."""
-    words = str(text).strip()
-    if not words:
+    sentence = str(text).strip()
+    if not sentence:
         return ""
-    first = words.partition(" ")[0]
-    words = words[0].upper() + words[1:] if first.isalpha() else words
-    return words if words.endswith((".", "!", "?")) else f"{words}."
+    first_word = sentence.partition(" ")[0]
+    sentence = sentence[0].upper() + sentence[1:] if first_word.isalpha() else sentence
+    return sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."

@@ -1,7 +1,7 @@
-"""Secrets as people save and paste them: with what editors, mails and shells have added, and where nobody expects them.
+"""Cleans pasted secrets and CSRs of what editors, mail and shells add, and detects private keys in other fields.
 
-Private keys in other texts would be seen by everybody. They are noticed in PEM of any kind, whatever has become of its
-line breaks; in the base64 of a PEM file, which is what `csr` has; and without their first and last line.
+A private key in a text field would be visible to all readers. Keys are detected in PEM of any kind, even with damaged
+line breaks; in base64-encoded PEM, which is the format of `csr`; and without their BEGIN and END lines.
 """
 
 from __future__ import annotations
@@ -19,49 +19,51 @@ from acme_manager.util.pki_files import PkiFile, pem_block
 
 _CLEAN = re.compile(r"[\w+/.~-]*={0,2}", re.ASCII)
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
-# Base64 may end with `=`, so something must follow that of a label.
+# Base64 may end with `=`, so a variable's `=` must be followed by a value.
 _LABEL = rf"(?:export[ \t]+)?[a-z_][\w-]{{0,63}}[\"']?[ \t]*[=:][ \t]*(?=[{_QUOTES}]?\w)"
 _BEFORE = re.compile(rf"(?:[\s{_QUOTES}]|{_LABEL}|bearer\s+)*", re.IGNORECASE)
-# What cryptography reads. It stays as it is: another text would count as another CSR.
+# A CSR that cryptography can read. It is left unchanged, because a different text would count as a different CSR.
 _READABLE = re.compile(r"-----BEGIN ([A-Z ]*CERTIFICATE REQUEST)-----\s*+((?!(\r?\n)\3)[\w+/=\s])*-----END \1-----")
 _CLEAN_CSR = re.compile(r"-----BEGIN ([A-Z ]*CERTIFICATE REQUEST)-----(?:\r?\n[A-Za-z0-9+/=]+)+\r?\n-----END \1-----")
 _LONGEST = 4096
 
 
 def unwrapped(text: str) -> str:
-    """Return a secret without line breaks, blanks, invisible characters, quotes around it, and a label before it.
+    """Return a secret without whitespace, invisible characters, surrounding quotes, and a leading label.
 
-    Labels are `NAME=`, `NAME: ` and `Bearer `. Only for secrets that can't contain any of this themselves, like tokens.
+    Labels are `NAME=`, `NAME: ` and `Bearer `. Use this only for secrets that can't contain any of these, such as
+    tokens.
     """
     if _CLEAN.fullmatch(text) or len(text) > _LONGEST:
         return text
-    visible = "".join(one for one in text if unicodedata.category(one) != "Cf")
+    visible = "".join(character for character in text if unicodedata.category(character) != "Cf")
     return "".join(_BEFORE.sub("", visible, count=1).split()).rstrip(f",;{_QUOTES}")
 
 
 def csr_as_sent(text: str) -> str:
-    """Return the base64 of a CSR that is in a text as PEM, whatever is around and between it; any other text as it is.
+    """Extract a PEM CSR from surrounding text, and return it in base64. Any other text is returned unchanged.
 
-    The text may be in base64. Its first and last line may be missing, which is also what the base64 of a DER file looks
-    like. Line breaks may be written as in JSON.
+    The text may be in base64. The BEGIN and END lines may be missing, as in a base64-encoded DER file. Line breaks may
+    be escaped as in JSON.
     """
     lines = text
-    with suppress(ValueError):  # it is no text in base64
+    with suppress(ValueError):  # not base64-encoded text
         file = base64.b64decode("".join(text.split()), validate=True)
         if _READABLE.search(file.decode("latin-1")):
             return text
         lines = in_utf8(file).decode("utf-8-sig")
     if clean := _CLEAN_CSR.search(lines):
         return base64.b64encode(f"{clean[0]}\n".encode()).decode()
-    if csrs := PkiFile(lines.encode(errors="replace"), decrypt=False).csrs:
+    csrs = PkiFile(lines.encode(errors="replace"), decrypt=False).csrs
+    if csrs:
         return base64.b64encode(pem_block("CERTIFICATE REQUEST", csrs[0]).encode()).decode()
     if "-BEGIN " in text:  # PEM that is damaged, or is no CSR: parsing it names the cause
         return base64.b64encode(text.encode(errors="replace")).decode()
     return text
 
 
-_SHORTEST = 16  # characters of `-BEGIN PRIVATE KEY`, without the spaces
-_DASH = "[-\u2010-\u2015]"  # word processors make a longer one of two
+_SHORTEST = 16  # the length of `-BEGIN PRIVATE KEY` without spaces
+_DASH = "[-\u2010-\u2015]"  # word processors turn two hyphens into a dash
 _GAP = r"(?:\s|\\[nr])*"  # a line break may be lost, or escaped
 _WORD = "[A-Za-z0-9+/]"
 
@@ -80,10 +82,10 @@ _SEQUENCE = re.compile(f"M(?<!{_WORD}M){_WORD}{{15}}")  # how the base64 of a DE
 
 
 def _in_base64(content: bytes) -> Iterator[str]:
-    """Yield what any base64 of a file with this content contains, depending on where in the file it is."""
-    for before in range(3):
-        text = base64.b64encode(bytes(before) + content).decode().rstrip("=")
-        yield text[-(-before * 8 // 6) : (before + len(content)) * 8 // 6]
+    """Yield the base64 substring that this content produces at each of the three possible offsets in a file."""
+    for offset in range(3):
+        text = base64.b64encode(bytes(offset) + content).decode().rstrip("=")
+        yield text[-(-offset * 8 // 6) : (offset + len(content)) * 8 // 6]
 
 
 _MARKS = (*_in_base64(b"PRIVATE KEY"), *_in_base64("PRIVATE KEY".encode("utf-16-le").removesuffix(b"\0")))
@@ -93,14 +95,14 @@ def holds_private_key(text: str) -> bool:
     """Return whether a text contains a private key, or a part of one."""
     if len(text) < _SHORTEST:
         return False
-    tight = _tight(text)
-    if "PRIVATEKEY" in tight and _ARMOUR.search(tight):
+    compact = _tight(text)
+    if "PRIVATEKEY" in compact and _ARMOUR.search(compact):
         return True
-    return any(mark in tight for mark in _MARKS) or any(map(_is_private, _SEQUENCE.finditer(text)))
+    return any(marker in compact for marker in _MARKS) or any(map(_is_private, _SEQUENCE.finditer(text)))
 
 
 def refuse_private_keys(value: object, where: str) -> None:
-    """Raise InvalidRequest if a private key is in a text that somebody sent as `where`, or in one of several."""
+    """Raise InvalidRequest if the value of a request field, a text or a tuple of texts, contains a private key."""
     texts = value if isinstance(value, tuple) else (value,)
     if any(isinstance(text, str) and holds_private_key(text) for text in texts):
         raise InvalidRequest(
@@ -112,7 +114,7 @@ def refuse_private_keys(value: object, where: str) -> None:
 
 
 def without_private_keys(text: str) -> str:
-    """Return a text without its private keys. If they can't be told from the rest, only CSRs and certificates stay."""
+    """Return a text without its private keys. If they can't be isolated, only CSRs and certificates are kept."""
     if not holds_private_key(text):
         return text
     rest = _RUN.sub(_cut_in_base64, _BLOCK.sub("", text.replace("\0", "")))

@@ -1,4 +1,4 @@
-"""What people type and paste into a search: words, addresses of sites, and numbers of certificates in any form."""
+"""Parses search queries: words, URLs, and serial numbers or fingerprints in any notation."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _LABEL = re.compile(
     r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256))\s*[:=]?\s*"
     r"(?=(?:0x)?[0-9a-f]{2}[: ]?[0-9a-f]{2}|\d+\s*(?:\(0x|$))"
 )
-"""What OpenSSL, browsers and Windows show before a number."""
+"""The label that OpenSSL, browsers and Windows show before a serial number or fingerprint."""
 _SUBJECT = re.compile(r"(?<!\w)cn\s*=\s*([^\s,/+]+)")
-"""A name in the subject that they show, whatever else that has."""
+"""The common name in a pasted subject. Other attributes are ignored."""
 _IDENTITY = re.compile(r"(?<!\S)[^\s/.:=]+(?:/[^\s/]+){1,2}(?!\S)")  # as in the audit log: owner/issuer/domain
 _IN_PAIRS = re.compile(r"(?<!\w)[0-9a-f]{2}(?:[\s-][0-9a-f]{2}){7,}(?!\w)")
 _HEX = re.compile(r"0x[0-9a-f]+|[0-9a-f]{2}(?::[0-9a-f]{2})+|0[0-9a-f]{15,}")
@@ -25,42 +25,43 @@ _DECIMAL = re.compile(r"\d{30,49}")  # so many digits are hardly hexadecimal; se
 _SITE = re.compile(r"([^/:]+\.[^/:]+)(?::\d+)?(?:/.*)?")
 
 Words = Sequence[Sequence[str]]
-"""For each word that has to be there, the ways in which it may be written."""
+"""The alternative spellings of each word that a result must contain."""
 
 
 def words_in(text: str) -> Words:
-    """Return what to look for in texts that went through `searchable`."""
-    plain = _LABEL.sub("", normalize("NFC", text).casefold())
-    if subject := _SUBJECT.search(plain):
-        plain = subject[1]
-    plain = _IDENTITY.sub(lambda one: one[0].replace("/", " "), plain)
-    return [_spellings(word) for word in _IN_PAIRS.sub(lambda one: re.sub(r"[\s-]", "", one[0]), plain).split()]
+    """Return the terms to look for in texts that went through `normalize_for_search`."""
+    query = _LABEL.sub("", normalize("NFC", text).casefold())
+    if subject := _SUBJECT.search(query):
+        query = subject[1]
+    query = _IDENTITY.sub(lambda match: match[0].replace("/", " "), query)
+    query = _IN_PAIRS.sub(lambda match: re.sub(r"[\s-]", "", match[0]), query)
+    return [_spellings(word) for word in query.split()]
 
 
 def typed_serial(text: str) -> str:
-    """Return a serial number as in our records, from whatever people have copied it."""
-    words = words_in(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
-    return plain_serial(words[0][-1] if len(words) == 1 else text)
+    """Convert a pasted serial number in any notation to the stored form."""
+    terms = words_in(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
+    return plain_serial(terms[0][-1] if len(terms) == 1 else text)
 
 
 def fits(words: Words, text: str) -> bool:
-    """Return whether a text has all of these words."""
-    return all(any(one in text for one in spellings) for spellings in words)
+    """Return True if a text contains a spelling of every term."""
+    return all(any(spelling in text for spelling in spellings) for spellings in words)
 
 
 def _spellings(word: str) -> Sequence[str]:
     name = bare_name(word.strip(",;"))
-    found = [word]
+    spellings = [word]
     if _HEX.fullmatch(name):  # eight pairs could be an IPv6 address, too, which is written without zeros
         return [*dict.fromkeys((word, plain_serial(name)))]
     if _DECIMAL.fullmatch(name):
-        found.append(f"{int(name):x}")
+        spellings.append(f"{int(name):x}")
     elif site := _SITE.fullmatch(name):
-        found.append(site[1])
-        if "://" in word:  # somebody looks for the certificate that is served there
-            found.append(f"*.{site[1].partition('.')[2]}")
+        spellings.append(site[1])
+        if "://" in word:  # a URL also finds the wildcard certificate that may be served there
+            spellings.append(f"*.{site[1].partition('.')[2]}")
     else:
-        found.append(name)
+        spellings.append(name)
     with suppress(ValueError):
-        found.append(str(ipaddress.ip_address(name)))
-    return [*dict.fromkeys(found)]
+        spellings.append(str(ipaddress.ip_address(name)))
+    return [*dict.fromkeys(spellings)]

@@ -20,9 +20,10 @@ _KEYSTORE_PASSWORD = "changeit"  # noqa: S105 Java's own; the file's mode protec
 
 
 class ServerKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A server that reads files which the agent keeps up to date. `lines` has places for them, by extension.
+    """The configuration with which a server reads the agent's files. `lines` has a placeholder for each of `files`.
 
-    `more` is what the certificate's entry needs for it, `common` the rest of the configuration.
+    `more` has additional settings for the certificate's entry in the agent's configuration, `common` those for its
+    `common` section.
     """
 
     name: str
@@ -84,20 +85,21 @@ TOMCAT = ServerKind(
 
 
 def entry_of(certificate: Certificate) -> dict[str, Any]:
-    """Return its entry in `client-config.yml`.
+    """Return a certificate's entry in `client-config.yml`.
 
-    It has all that an agent compares: one with more rights must not order what it already has.
+    The entry has all settings that an agent compares, so that an agent that may order does not reorder the certificate.
     """
-    return {name: value for name in AGENT_SETTINGS if (value := getattr(certificate, name))}
+    settings = {name: getattr(certificate, name) for name in AGENT_SETTINGS}
+    return {name: value for name, value in settings.items() if value}
 
 
 def entry_lines(entry: Mapping[str, Any]) -> str:
-    """Return an entry as text, indented as in the manual: so those from anywhere fit into one file."""
+    """Return an entry as YAML, indented as in the manual, so that entries from all sources fit into one file."""
     return indent(yaml.safe_dump([dict(entry)], sort_keys=False, allow_unicode=True), "  ")
 
 
 def identity_in(entry: Mapping[str, Any]) -> str:
-    """Return how the agent names the files of an entry."""
+    """Return the base name that the agent gives to the files of an entry."""
     return str(entry.get("name") or f"{entry['issuer']}/{entry['domain']}")
 
 
@@ -107,7 +109,7 @@ def paths_for(server: ServerKind, entry: Mapping[str, Any], folder: str = FOLDER
 
 
 class SetupStep(msgspec.Struct, frozen=True):
-    """Lines to enter: in a shell, or `where` it says, which is mostly a file."""
+    """One step of setup instructions: lines for a shell, or for the place in `where`, which is usually a file."""
 
     text: str
     where: str = ""

@@ -1,9 +1,9 @@
-"""Who is logged in to the web UI, and what they may do: for how long, and what ends that early.
+"""Web UI sessions: who is logged in, with which permissions, for how long, and what ends a session early.
 
-An OpenID Connect provider vouches for the identity of people, from which their rights follow.
+With single sign-on, an OpenID Connect provider confirms a user's identity, which determines the permissions.
 
-Sessions are not stored: the browser has them, encrypted (services/access/sessions.py), so any node can open them. Each
-request checks again what a session is based on; if that is revoked, replaced or reconfigured, the session ends
+Sessions are not stored: the browser keeps them, encrypted (services/access/sessions.py), so any node can open them.
+Each request checks the session's credential again. If that is revoked, replaced or reconfigured, the session ends
 immediately.
 """
 
@@ -25,7 +25,7 @@ from acme_manager.domain.token import EVERY_SCOPE, NEVER, Scope, Token
 
 @attrs.frozen
 class OidcOwner:
-    """`ui.oidc.owners[]`: members of the group may see and do what a token of that owner with these scopes may."""
+    """An entry of `ui.oidc.owners`: members of the group act like a token of the owner with these scopes."""
 
     group: str
     owner: str  # the username of its tokens, and therefore of its certificates
@@ -38,7 +38,7 @@ class OidcOwner:
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """A person, as confirmed by the provider."""
+    """A user, as confirmed by the identity provider."""
 
     subject: str  # unique at this provider, and never reassigned
     username: str
@@ -46,54 +46,57 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoginRights(msgspec.Struct, frozen=True):
-    """What a person may do. Administrators have no owner: they are not restricted to one.
+    """The permissions of a user. Administrators have no owner, because they are not restricted to one.
 
-    An `auditor` sees what administrators see, and may change what an owner may, if they are one, too.
+    An `auditor` sees what administrators see. An auditor who also acts for an owner may change what that owner may.
     """
 
     admin: bool = False
     auditor: bool = False
     owner: str = ""
     scope: tuple[Scope, ...] = ()
-    entries: tuple[int, ...] = ()  # those of `ui.oidc.owners` that apply, if they are for several owners, or have names
-    groups: tuple[str, ...] = ()  # those that teams name (domain/team.py)
+    entries: tuple[int, ...] = ()  # indexes of the matching `ui.oidc.owners`, if these have several owners or names
+    groups: tuple[str, ...] = ()  # the user's groups that teams list (domain/team.py)
 
 
 def acting_for(groups: Collection[str], teams: Mapping[str, Team]) -> Mapping[str, OidcOwner]:
-    """Return the owners for whom members of these groups do everything."""
-    found = {owner: next((one for one in team.groups if one in groups), "") for owner, team in sorted(teams.items())}
-    return {owner: OidcOwner(group, owner, EVERY_SCOPE) for owner, group in found.items() if group}
+    """Return, by owner, full permissions for each team that lists one of these groups."""
+    group_by_owner = {
+        owner: next((group for group in team.groups if group in groups), "") for owner, team in sorted(teams.items())
+    }
+    return {owner: OidcOwner(group, owner, EVERY_SCOPE) for owner, group in group_by_owner.items() if group}
 
 
 def owner_complaint(owner: str) -> str:
-    """Return why a text can't be an owner, which is part of paths in storage; empty if it can."""
-    good = owner.isprintable() and "/" not in owner and not owner.startswith(".") and owner.strip() == owner != ""
-    return (
-        ""
-        if good
-        else "must be a name without slashes that does not start with a dot, because it is used in storage paths"
-    )
+    """Return why a text can't be an owner name, which is part of storage paths; empty if it is valid."""
+    is_path_segment = owner.isprintable() and "/" not in owner and not owner.startswith(".")
+    if is_path_segment and owner and owner.strip() == owner:
+        return ""
+    return "must be a name without slashes that does not start with a dot, because it is used in storage paths"
 
 
 def granted_by(owners: Sequence[OidcOwner], entries: Iterable[int]) -> Mapping[str, OidcOwner]:
-    """Return what some entries of `ui.oidc.owners` allow, by owner.
+    """Return the permissions that the entries of `ui.oidc.owners` at these indexes grant, by owner.
 
-    Those for one owner add up, unless any has names: then the first counts alone. Otherwise, who may read all and
-    change a little could change all.
+    Entries for one owner add up, unless any has names: then only the first counts. Otherwise, a user who may read all
+    certificates and change a few could change all.
     """
     granted: dict[str, list[OidcOwner]] = {}
-    for number in entries:
-        granted.setdefault(owners[number].owner, []).append(owners[number])
-    return {owner: found[0] if any(one.names for one in found) else _sum(found) for owner, found in granted.items()}
+    for index in entries:
+        granted.setdefault(owners[index].owner, []).append(owners[index])
+    return {
+        owner: mappings[0] if any(mapping.names for mapping in mappings) else _sum(mappings)
+        for owner, mappings in granted.items()
+    }
 
 
 def _sum(found: Sequence[OidcOwner]) -> OidcOwner:
-    scopes = {scope for one in found for scope in one.scope}
-    return attrs.evolve(found[0], scope=tuple(one for one in Scope if one in scopes))
+    scopes = {scope for mapping in found for scope in mapping.scope}
+    return attrs.evolve(found[0], scope=tuple(scope for scope in Scope if scope in scopes))
 
 
 class Proof(enum.StrEnum):
-    """How somebody logged in."""
+    """The method with which a user has logged in."""
 
     API_KEY = "api_key"
     TOKEN = "token"  # noqa: S105 a kind, not a secret
@@ -101,20 +104,23 @@ class Proof(enum.StrEnum):
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True):
-    """One login. `ground` is a digest of what it is based on: the API key's hash, the token's, or the OIDC settings."""
+    """A login session.
+
+    `ground` is a digest of its credential: the hash of the API key or token, or the OIDC settings.
+    """
 
     id: str
     proof: Proof
     ground: str
-    name: str  # for people, and for the audit log
+    name: str  # for display, and for the audit log
     ends: datetime  # aware, whole seconds
     token_id: str = ""
     admin: bool = False
-    auditor: bool = False  # sees what administrators see; earlier releases take them for an owner without certificates
+    auditor: bool = False  # sees what administrators see; earlier releases treat it as an owner without certificates
     owner: str = ""
     scope: tuple[Scope, ...] = ()
-    entries: tuple[int, ...] = ()  # see LoginRights: a change of the configuration ends the session
-    groups: tuple[str, ...] = ()  # likewise; whether they still are a team's is looked up
+    entries: tuple[int, ...] = ()  # see LoginPermissions; a configuration change ends the session
+    groups: tuple[str, ...] = ()  # see LoginPermissions; whether teams still list them is looked up
 
 
 def short_hash(text: str) -> str:
@@ -123,7 +129,7 @@ def short_hash(text: str) -> str:
 
 
 def end_of(began: datetime, seconds: float, token: Token | None = None) -> datetime:
-    """Return when a session ends: after `seconds`, or with its token. Raises ValueError if its expiry is invalid."""
+    """Return when a session ends: after its lifetime, or with its token. Raises ValueError for an invalid expiry."""
     end = began.replace(microsecond=0) + timedelta(seconds=seconds)
     if token is None or token.expires == NEVER:
         return end
@@ -131,7 +137,7 @@ def end_of(began: datetime, seconds: float, token: Token | None = None) -> datet
 
 
 def is_over(session: Session, ground: str | None, now: datetime) -> bool:
-    """Return whether a session has ended. `ground` is what it would be based on now, None if that no longer exists."""
+    """Return True if the session has expired, or its credential has changed or no longer exists (None)."""
     return now >= session.ends or ground is None or short_hash(ground) != session.ground
 
 

@@ -1,7 +1,7 @@
-"""Size limits of requests and records: those of storage, and those of the API that follow from them.
+"""Size limits of storage records, and the limits of API requests that follow from them.
 
-What callers send is stored, so the largest request that the API accepts has to fit into a secret, in every form that it
-takes there. tests/integration/storage/test_sizes.py takes the largest ones through storage, the map and a restart.
+Requests are stored, so the largest request that the API accepts has to fit into a secret, in every form that it takes
+there. tests/integration/storage/test_sizes.py takes the largest requests through storage, the map and a restart.
 
 A size is the number of bytes in UTF-8. Records that earlier versions accepted may be larger, and stay usable.
 """
@@ -52,37 +52,40 @@ class SizeLimit(msgspec.Struct, frozen=True):
     """The limits of a field: the size of a text, or of all texts of a list together, and the number of elements."""
 
     size: int = TEXT
-    elements: int = 0  # of a list, or of a text that lists them with commas; 0: it is no list
+    elements: int = 0  # of a list, or of a comma-separated text; 0: not a list
 
 
 _MOST = "most"
 
 
 def text(size: int, elements: int = 0, converter: Callable[[str], str] | None = None) -> Any:
-    """Declare a field of a request that is a text."""
+    """Declare a text field of a request, with its size limits."""
     return attrs.field(default="", converter=converter, metadata={_MOST: SizeLimit(size, elements)})
 
 
 def texts(size: int, elements: int) -> Any:
-    """Declare a field of a request that is a list of texts."""
+    """Declare a request field that is a list of texts, with its size limits."""
     return attrs.field(default=(), metadata={_MOST: SizeLimit(size, elements)})
 
 
 def limits_of(shape: type[attrs.AttrsInstance]) -> Mapping[str, SizeLimit]:
     """Return the limits of a request's fields."""
-    usual: Mapping[Any, SizeLimit] = {"": SizeLimit(), (): SizeLimit(LIST_TEXT, LIST)}
+    default_limits: Mapping[Any, SizeLimit] = {"": SizeLimit(), (): SizeLimit(LIST_TEXT, LIST)}
     fields = [field for field in attrs.fields(shape) if field.default in ("", ())]
-    return {field.name: field.metadata.get(_MOST, usual[field.default]) for field in fields}
+    return {field.name: field.metadata.get(_MOST, default_limits[field.default]) for field in fields}
 
 
 def check_sizes(request: attrs.AttrsInstance, stored: object = None) -> None:
-    """Raise InvalidRequest if a field is too large. What is `stored` already may stay as it is."""
-    complaints = []
-    for name, most in limits_of(type(request)).items():
+    """Raise InvalidRequest if a field is too large. A value that equals the `stored` one is accepted."""
+    errors = []
+    for name, limit in limits_of(type(request)).items():
         value = getattr(request, name)
-        if value and value != getattr(stored, name, None) and (wrong := _what_is_wrong(value, most)):
-            complaints.append(Complaint(name, f"'{name}' {wrong}"))
-    raise_if_any(complaints)
+        if not value or value == getattr(stored, name, None):
+            continue
+        violation = _what_is_wrong(value, limit)
+        if violation:
+            errors.append(Complaint(name, f"'{name}' {violation}"))
+    raise_if_any(errors)
 
 
 def _what_is_wrong(value: str | tuple[str, ...], most: SizeLimit) -> str:
@@ -96,18 +99,18 @@ def _what_is_wrong(value: str | tuple[str, ...], most: SizeLimit) -> str:
 
 
 def size_of(text: str) -> int:
-    """Return the size of a text."""
+    """Return the size of a text in UTF-8."""
     return len(text) if text.isascii() else len(text.encode(errors="replace"))
 
 
 def shortened(text: str, most: int) -> str:
-    """Return a text with at most that many characters; an ellipsis shows that there were more."""
+    """Truncate a text to the limit, marking the cut with an ellipsis."""
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
 def shortened_but_links(text: str, most: int) -> str:
-    """Return a message with at most that many characters, plus the link that it ends with: half of one is useless."""
-    before, _, last = text.rpartition(" ")
-    if len(text) <= most or not last.startswith(("https://", "http://")) or len(last) > _LONGEST_LINK:
+    """Truncate a message to the limit, but keep a link at its end whole: half of a link is useless."""
+    before, _, last_word = text.rpartition(" ")
+    if len(text) <= most or not last_word.startswith(("https://", "http://")) or len(last_word) > _LONGEST_LINK:
         return shortened(text, most)
-    return f"{shortened(before, most)} {last}"
+    return f"{shortened(before, most)} {last_word}"

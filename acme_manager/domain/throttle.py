@@ -1,7 +1,7 @@
-"""How attempts with wrong secrets are throttled.
+"""Throttles failed authentication attempts.
 
-A source is a peer and the client address in its header. The header tells people behind one load balancer apart, but
-anyone can forge it, so each peer also has a bucket of its own.
+A source is a peer together with the client address in its forwarding header. The header distinguishes clients behind
+one load balancer, but it can be forged, so each peer also has its own bucket.
 """
 
 from __future__ import annotations
@@ -16,25 +16,28 @@ _WRITTEN = re.compile(r"\[(?P<v6>.+)\](?::\d+)?|(?P<v4>[\d.]+):\d+")
 
 
 def address_in(text: str) -> IPv4Address | IPv6Address | str:
-    """Return a value that is equal for equal addresses, however they are written; the text if it is no address.
+    """Parse an IP address in any notation, ignoring a port. Return the text itself if it is not an address.
 
-    Some proxies add the client's port, which is another one for each connection.
+    Some proxies add the client's port, which differs for each connection.
     """
-    written = _WRITTEN.fullmatch(text.strip())
+    match = _WRITTEN.fullmatch(text.strip())
+    host = text.strip()
+    if match:
+        host = match["v6"] or match["v4"]
     try:
-        found = ip_address(written["v6"] or written["v4"] if written else text.strip())
+        address = ip_address(host)
     except ValueError:
         return text
-    return getattr(found, "ipv4_mapped", None) or found
+    return getattr(address, "ipv4_mapped", None) or address
 
 
 def household(text: str) -> object:
-    """Return what somebody has who has an address: with IPv6, that is a /64 at least."""
-    found = address_in(text)
-    return int(found) >> 64 if isinstance(found, IPv6Address) else found
+    """Return a key for all addresses that one client controls: an IPv4 address, or an IPv6 /64."""
+    address = address_in(text)
+    return int(address) >> 64 if isinstance(address, IPv6Address) else address
 
 
-_MOST = 10_000  # buckets
+_MOST = 10_000
 
 
 @attrs.define(eq=False)
@@ -47,19 +50,19 @@ class Buckets:
 
     def wait(self, source: str, now: float) -> float:
         """Return the seconds until that source may try again; 0: now."""
-        first = self._full_at.get(source, now) - (self.burst - 1) * self.refill
-        return max(0.0, first - now)
+        next_allowed_at = self._full_at.get(source, now) - (self.burst - 1) * self.refill
+        return max(0.0, next_allowed_at - now)
 
     def take(self, source: str, now: float) -> None:
         """Count an attempt."""
         if len(self._full_at) >= _MOST:
-            # The emptiest stay: otherwise somebody with many addresses could reset the bucket of each.
+            # Keep the emptiest buckets. Otherwise an attacker with many addresses could reset each of their buckets.
             self._full_at = dict(sorted(self._full_at.items(), key=itemgetter(1), reverse=True)[: _MOST // 2])
         self._full_at[source] = max(self._full_at.get(source, now), now) + self.refill
 
 
 class Throttle:
-    """The buckets of sources and peers."""
+    """Limits failed authentication attempts per source and per peer."""
 
     def __init__(self) -> None:
         self._sources = Buckets(burst=10, refill=6.0)
@@ -78,5 +81,5 @@ class Throttle:
 
 
 def _names(peer: str, forwarded: str) -> tuple[str, str]:
-    """Return the names of a peer's bucket, and of its client's."""
+    """Return the keys of the peer's bucket and of the source's bucket."""
     return str(household(peer)), f"{household(peer)} {household(forwarded)}"

@@ -48,20 +48,20 @@ def parse_go_duration(text: str) -> float:
     if not unsigned:
         raise ValueError(f"'{text}' is not a valid duration: use numbers with units, such as 30s, 5m or 1h30m")
     total = Fraction(0)
-    at = 0
-    while at < len(unsigned):
-        found = _GO_PART.match(unsigned, at)
-        whole, fraction, unit = found.groups() if found else ("", None, "")
-        if found is None or not (whole or fraction) or (not unit and found.end() < len(unsigned)):
+    position = 0
+    while position < len(unsigned):
+        match = _GO_PART.match(unsigned, position)
+        whole, fraction, unit = match.groups() if match else ("", None, "")
+        if match is None or not (whole or fraction) or (not unit and match.end() < len(unsigned)):
             raise ValueError(f"'{text}' is not a valid duration: use numbers with units, such as 30s, 5m or 1h30m")
-        if not unit and found.end() == len(unsigned):
+        if not unit and match.end() == len(unsigned):
             raise ValueError(f"'{text}' has no unit: use {text}s for seconds or {text}m for minutes")
         if unit not in _GO_UNITS:
             raise ValueError(
                 f"'{text}' has an unknown unit '{unit}': use ns, us, ms, s, m or h, without spaces; write 24h for a day"
             )
         total += Fraction(f"{whole or 0}.{fraction or 0}") * _GO_UNITS[unit]
-        at = found.end()
+        position = match.end()
     if total > _MAX_NANOSECONDS:
         raise ValueError(f"'{text}' is too long: the limit is 292 years")
     return float(total / 10**9) * (-1 if text[0] == "-" else 1)
@@ -97,12 +97,12 @@ def parse_prometheus_duration(text: str) -> float:
     """
     if text == "0":
         return 0.0
-    found = _PROMETHEUS_SHAPE.fullmatch(text)
-    if found is None or not text:
+    match = _PROMETHEUS_SHAPE.fullmatch(text)
+    if match is None or not text:
         raise ValueError(
             f"'{text}' is not a valid duration: use whole numbers with units from long to short, such as 30d or 1d12h"
         )
-    *numbers, milliseconds = (int(number or 0) for number in found.groups())
+    *numbers, milliseconds = (int(number or 0) for number in match.groups())
     total = sum(number * unit for number, unit in zip(numbers, _PROMETHEUS_UNITS.values(), strict=True))
     if total * 10**9 + milliseconds * 10**6 > _MAX_NANOSECONDS:
         raise ValueError(f"'{text}' is too long: the limit is 292 years")
@@ -121,10 +121,10 @@ def rfc3339(at: datetime) -> str:
 
 def parse_time(text: str) -> datetime:
     """Parse a time in Go's format; the offset is used, the zone's name is ignored. Raises ValueError."""
-    found = _SHAPE.fullmatch(text)
-    if found is None:
+    match = _SHAPE.fullmatch(text)
+    if match is None:
         raise ValueError(f"'{text}' is not a time such as '2025-02-09 11:09:01 +0000 UTC'")
-    day, clock, hours, minutes = found.groups()
+    day, clock, hours, minutes = match.groups()
     try:
         return datetime.fromisoformat(f"{day}T{clock}{hours}:{minutes}").astimezone(UTC)
     except OverflowError as error:
@@ -134,10 +134,10 @@ def parse_time(text: str) -> datetime:
 def parse_http_date(text: str) -> datetime | None:
     """Parse the `Date` of an HTTP response (RFC 9110 section 5.6.7); None if it has none that can be read."""
     try:
-        found = parsedate_to_datetime(text)
+        parsed = parsedate_to_datetime(text)
     except ValueError:
         return None
-    return found if found.tzinfo else found.replace(tzinfo=UTC)
+    return parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)
 
 
 def milliseconds(at: datetime) -> int:
@@ -146,7 +146,7 @@ def milliseconds(at: datetime) -> int:
 
 
 def from_milliseconds(at: float) -> datetime:
-    """Return the time that `milliseconds` was called with."""
+    """Convert Unix milliseconds to a time in UTC."""
     return datetime.fromtimestamp(at / 1000, UTC)
 
 

@@ -1,4 +1,4 @@
-"""What people call a certificate, on pages and in messages, and the address of its page."""
+"""The display titles of certificates on pages and in messages, and the URLs of UI pages."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ def title_of(one: Certificate | CertificateId) -> str:
 
 
 def subtitle_of(one: Certificate) -> str:
-    """Return what tells it from others with the same title, empty if its issuer does, and its domain as DNS has it."""
+    """Return the name or domain that the title omits, and the domain's ASCII form if it differs. May be empty."""
     title, subtitle = _titles(one)
-    found = ("" if subtitle == title else subtitle, "" if one.domain in {title, subtitle} else one.domain)
-    return " · ".join(with_blanks(text) for text in found if text)
+    parts = ("" if subtitle == title else subtitle, "" if one.domain in {title, subtitle} else one.domain)
+    return " · ".join(with_blanks(text) for text in parts if text)
 
 
 def _titles(one: Certificate | CertificateId) -> tuple[str, str]:
-    """Return its name and its domain. Where this server has made up the name, the domain comes first."""
+    """Return a certificate's name and domain. The domain comes first if this server has generated the name."""
     domain = unicode_name(one.domain)
     if isinstance(one, Certificate) and domain and (one.acme_account or is_own(one)):
         return domain, one.name
@@ -30,15 +30,19 @@ def _titles(one: Certificate | CertificateId) -> tuple[str, str]:
 
 
 def with_blanks(name: str) -> str:
-    """Return a name with its blanks visible, where they would not be seen: `eve␣`."""
-    return name if " ".join(name.split()) == name else "".join("␣" if one.isspace() else one for one in name)
+    """Return a name with its whitespace made visible, if that would otherwise go unnoticed: `eve␣`."""
+    return (
+        name
+        if " ".join(name.split()) == name
+        else "".join("␣" if character.isspace() else character for character in name)
+    )
 
 
 def address(page: str, **query: Any) -> str:
     """Return a page's URL, without empty parameters. All pages are in one folder, so no link needs a path."""
-    listed = ((name, value if isinstance(value, list | tuple) else [value]) for name, value in query.items())
-    kept = [(name, one) for name, several in listed for one in several if one not in {"", None}]
-    return f"{page}?{urlencode(kept)}" if kept else page
+    values_by_name = ((name, value if isinstance(value, list | tuple) else [value]) for name, value in query.items())
+    parameters = [(name, value) for name, values in values_by_name for value in values if value not in {"", None}]
+    return f"{page}?{urlencode(parameters)}" if parameters else page
 
 
 def of_certificate(one: Certificate | CertificateId, page: str = "certificate", **query: Any) -> str:

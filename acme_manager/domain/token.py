@@ -1,4 +1,4 @@
-"""API tokens: what they allow, and how their secrets are checked.
+"""API tokens: their permissions, and the verification and renewal of their secrets.
 
 A bearer value is base64(`id:secret`); only the SHA-256 of the secret is stored.
 """
@@ -44,48 +44,48 @@ class Scope(enum.StrEnum):
     READ = "read"
     UPDATE = "update"
     DELETE = "delete"
-    REPORT = "report"  # tell which certificates were seen, which whoever may do more may do as well
+    REPORT = "report"  # submit discovered certificates; implied by every other scope
 
     def given_by(self, scopes: Collection[Scope]) -> bool:
-        """Return whether somebody with those scopes may do what takes this one. All ways in ask here."""
+        """Return True if these scopes include or imply this scope. All interfaces use this check."""
         return self in scopes or (self is Scope.REPORT and bool(scopes))
 
 
 EVERY_SCOPE = (Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE)
-"""What gives all rights."""
+"""The scopes that together grant all permissions."""
 
 
 @attrs.frozen(kw_only=True)
 class Renewal:
-    """How a token's holder replaces its secret, as long as an administrator allows it, and what came from that.
+    """The state with which a token's holder renews its secret, for as long as an administrator allows.
 
-    Nobody may be locked out because an answer was lost, a disk was full, or hosts are copies of each other. So all who
-    hold a secret get the same next one, however often they ask, and each secret goes on until its own end. As a secret
-    is replaced only in the second half of its life, no more than two are valid at a time.
+    A lost response, a full disk or cloned hosts must not lock a holder out. So all holders of a secret get the same
+    next secret, however often they ask, and each secret stays valid until its own expiry. A secret is replaced only in
+    the second half of its lifetime, so at most two are valid at a time.
 
-    Times are like `Token.expires`; empty: there is none.
+    Times have the format of `Token.expires`; empty means not set.
     """
 
-    until: str  # it can be renewed, and is valid, until then
+    until: str  # the end of the renewal period, and the latest expiry
     key: str = attrs.field(repr=False)
-    hash: str = attrs.field(default="", repr=False)  # of the newest secret; empty: the administrator's is the only one
-    earlier_hash: str = attrs.field(default="", repr=False)  # of the one before, which goes on until its own end
+    hash: str = attrs.field(default="", repr=False)  # of the newest secret; empty: never renewed
+    earlier_hash: str = attrs.field(default="", repr=False)  # of the previous secret, valid until its expiry
     earlier_expires: str = ""
 
 
 @attrs.frozen(kw_only=True)
 class Token:
-    """A token as stored. `expires` is a time in Go's text format, or `Never`; `duration` is stored as requested.
+    """A stored API token. `expires` is a time in Go's text format, or `Never`; `duration` is stored as requested.
 
-    `token_hash` is that of the secret that an administrator has handed out, whatever has replaced it since.
-    `updated_at` is when the newest secret was made (Unix milliseconds; 0: not known).
+    `token_hash` is the hash of the secret that an administrator handed out, even after renewals. `updated_at` is when
+    the newest secret was created (Unix milliseconds; 0: unknown).
 
-    `domains` and `issuers` are patterns; empty: all. They limit which certificates the token can change, and also which
-    ones it sees. In the first release they did not limit that: records of its tokens lack `limits_reading`.
+    `domains` and `issuers` are patterns; empty allows all. They limit which certificates the token can change and see.
+    In the first release they did not limit reading: tokens of that release lack `limits_reading`.
 
-    `certificates` are the keys of those that a host's token was made for: it reaches them whatever they are changed to,
-    and no others. Earlier releases go by the names and issuers that they had, and drop the keys from what they write;
-    services/access/enrollment.py finds them again.
+    `certificates` has the keys of the certificates that a host token was created for. The token can access these
+    however they are changed, and no others. Earlier releases use the names and issuers that the certificates had, and
+    drop the keys when they write the token; services/access/enrollment.py restores them.
 
     `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
     creating the install command that a host enrolled with.
@@ -104,7 +104,7 @@ class Token:
     domains: tuple[str, ...] = ()
     issuers: tuple[str, ...] = ()
     limits_reading: bool = False
-    purpose: str = ""  # what it is for, in people's words: `Anna, laptop`
+    purpose: str = ""  # a free-text description, such as `Anna, laptop`
     renewal: Renewal | None = None
     certificates: tuple[str, ...] = ()
     created_by: str = ""
@@ -122,32 +122,33 @@ class Token:
 
     @property
     def hashes(self) -> Iterator[str]:
-        """Those of all its secrets that may still be valid."""
+        """The hashes of all secrets that may still be valid."""
         renewal = self.renewal
-        yield from (one for one in (renewal.hash, renewal.earlier_hash) if one) if renewal else ()
+        if renewal:
+            yield from filter(None, (renewal.hash, renewal.earlier_hash))
         yield self.token_hash
 
     @property
     def has_acme_key(self) -> bool:
-        """Whether ACME clients can order with its rights."""
+        """Whether ACME clients can order with the token's permissions."""
         return bool(self.domains) and Scope.CREATE in self.scope
 
     @property
     def write_access(self) -> Access:
-        """The certificates that it can change, as far as its scopes allow."""
-        own = self.token_hash == NOBODY
-        return Access(self.username, self.domains, self.issuers, own=own, keys=self.certificates)
+        """The certificates that the token can change, as far as its scopes allow."""
+        is_internal = self.token_hash == NOBODY
+        return Access(self.username, self.domains, self.issuers, own=is_internal, keys=self.certificates)
 
     @property
     def read_access(self) -> Access:
-        """The certificates that it can see."""
+        """The certificates that the token can see."""
         if self.is_report_only:
             return Access(self.username, keys=("",))
         return self.write_access if self.limits_reading else Access(self.username, own=self.write_access.own)
 
     @property
     def sees_more(self) -> bool:
-        """Whether it sees certificates that it can't change."""
+        """Whether the token sees certificates that it can't change."""
         return not self.is_report_only and self.read_access != self.write_access
 
 
@@ -159,7 +160,7 @@ def with_maker(purpose: str, member: str) -> str:
 
 
 def maker_of(token: Token) -> str:
-    """Return the member of a team who has made a token, and so knows its secret; empty if nobody is known."""
+    """Return the team member who created a token, and so knows its secret; empty if unknown."""
     return token.purpose.rpartition(_MADE_BY)[2] if _MADE_BY in token.purpose else ""
 
 
@@ -187,9 +188,9 @@ def bearer_value(token_id: str, secret: str) -> str:
 
 
 def split_bearer(value: str) -> tuple[str, str]:
-    """Split a bearer value, as people paste it, into ID and secret. Raises NotAuthenticated.
+    """Split a pasted bearer value into ID and secret. Raises NotAuthenticated.
 
-    A double click marks it without the `=` at its end.
+    Padding is optional, because a double click selects the value without the final `=`.
     """
     text = unwrapped(value)
     try:
@@ -203,11 +204,11 @@ def split_bearer(value: str) -> tuple[str, str]:
 
 def authenticate(token: Token, secret: str, at: datetime) -> None:
     """Raise NotAuthenticated unless the secret is correct and has not expired."""
-    found = next((one for one in token.hashes if matches_hash(secret, one)), None)
-    if found is None:
+    matching_hash = next((secret_hash for secret_hash in token.hashes if matches_hash(secret, secret_hash)), None)
+    if matching_hash is None:
         raise NotAuthenticated("invalid token")
     try:
-        expired = _is_over(_end_of_secret(token, found), at)
+        expired = _is_over(_end_of_secret(token, matching_hash), at)
     except ValueError as error:
         raise NotAuthenticated(
             "could not parse token expiration time: the value stored on the server is invalid. Ask an administrator "
@@ -218,7 +219,7 @@ def authenticate(token: Token, secret: str, at: datetime) -> None:
 
 
 def _end_of_secret(token: Token, hash: str) -> str:
-    """Return when the secret with this hash ends, in the form of `Token.expires`."""
+    """Return when the secret with this hash expires, in the form of `Token.expires`."""
     renewal = token.renewal
     if renewal is None or hash == (renewal.hash or token.token_hash):
         return token.expires
@@ -226,7 +227,7 @@ def _end_of_secret(token: Token, hash: str) -> str:
 
 
 def has_expired(token: Token, at: datetime) -> bool:
-    """Return whether a token has surely expired: not if its date can't be read."""
+    """Return True if a token has certainly expired; False if its expiry can't be read."""
     with suppress(ValueError):
         return _is_over(token.expires, at)
     return False
@@ -237,7 +238,7 @@ def _is_over(expires: str, at: datetime) -> bool:
 
 
 def end_of(expires: str) -> datetime:
-    """Return the time in `expires`: in the past, if it can't be read."""
+    """Parse `Token.expires`. An unreadable value yields a time in the past."""
     try:
         return datetime.max.replace(tzinfo=UTC) if expires == NEVER else parse_time(expires)
     except ValueError:
@@ -245,10 +246,10 @@ def end_of(expires: str) -> datetime:
 
 
 def beginning_of(token: Token, end: datetime) -> datetime:
-    """Return when the newest secret of a token that ends then was made.
+    """Return when the newest secret of a token with this expiry was created.
 
-    Up to version 10 of records (domain/formats.py), storage does not have that: it follows from the duration.
-    A rotated secret keeps the expiry date, so its validity counts from the start of the secret that it replaced.
+    Up to format 10 (domain/formats.py), storage lacks this time, so it is computed from the duration. A rotated secret
+    keeps the expiry date, so its validity counts from the start of the secret that it replaced.
     """
     candidates = [from_milliseconds(token.updated_at)] if token.updated_at else []
     with suppress(ValueError, OverflowError):
@@ -262,17 +263,15 @@ def lifetime_of(token: Token) -> timedelta:
 
 
 def ends_soon(made: datetime, end: datetime, now: datetime, notice: timedelta = SOON) -> bool:
-    """Return whether somebody should replace a credential now: in its last two weeks, or the last quarter of its life.
+    """Return True if a credential is within both the `notice` period and the last quarter of its lifetime.
 
-    Some need a longer `notice` than those weeks.
-
-    What is valid for less than three days is meant to run out.
+    A credential that is valid for less than three days is meant to expire, and never counts.
     """
     return end - made >= _TEMPORARY and now < end < now + min(notice, (end - made) / 4)
 
 
 def expiry_text(until: datetime | None) -> str:
-    """Return the value of `expires` for a time, or for none."""
+    """Return the value of `Token.expires` for a time; None means that the token never expires."""
     return NEVER if until is None else format_time(until)
 
 
@@ -294,11 +293,10 @@ def token_to_json(token: Token) -> dict[str, Any]:
 def token_to_secret(token: Token, *, dated: bool = True) -> dict[str, Any]:
     """Return the secret for storage: the Go original's fields, without the plaintext bearer value it also stores.
 
-    Up to version 10 of records (domain/formats.py), it does not say when the token was made: then it is not `dated`.
+    Up to format 10 (domain/formats.py), the record has no creation time: `include_updated_at` must then be False.
     """
-    record = {"id": token.id, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0} | token_to_json(
-        token
-    )
+    defaults = {"id": token.id, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0}
+    record = defaults | token_to_json(token)
     left_out = {"deleted_at"} if dated else {"deleted_at", "updated_at"}
     return {name: value for name, value in record.items() if name not in left_out}
 
@@ -309,27 +307,29 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
         raise ValueError(f"token {token_id}: tokenHash or username is missing")
     renewal = record.get("renewal")
     if isinstance(renewal, Mapping) and renewal.get("key"):
-        renewal = Renewal(**{one.name: str(renewal.get(one.name) or "") for one in attrs.fields(Renewal)})
+        renewal = Renewal(**{field.name: str(renewal.get(field.name) or "") for field in attrs.fields(Renewal)})
     else:
         renewal = None
-    plain: dict[str, Any] = {name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose")}
-    plain["created_by"] = str(record.get("created_by") or "")
-    plain |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
-    plain |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
+    values: dict[str, Any] = {
+        name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose")
+    }
+    values["created_by"] = str(record.get("created_by") or "")
+    values |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
+    values |= {name: tuple(map(str, record.get(name) or ())) for name in ("domains", "issuers", "certificates")}
     return Token(
         id=token_id,
         token_hash=str(record["tokenHash"]),
         username=str(record["username"]),
-        scope=tuple(Scope(one) for one in record.get("scope") or ()),
+        scope=tuple(Scope(name) for name in record.get("scope") or ()),
         expires=str(record.get("expires") or NEVER),
         limits_reading=record.get("limits_reading") is True,
         renewal=renewal,
-        **plain,
+        **values,
     )
 
 
 def allowed(token: Token, until: datetime | None) -> Token:
-    """Return a token that can be renewed until then, or no longer. The secrets that it has stay valid."""
+    """Return the token as renewable until this time, or as not renewable (None). Its secrets stay valid."""
     renewal = token.renewal
     if until is None:
         return attrs.evolve(token, renewal=attrs.evolve(renewal, until="") if renewal and renewal.hash else None)
@@ -356,11 +356,11 @@ def last_valid_time(token: Token) -> datetime:
 
 
 def is_due(token: Token, secret: str, at: datetime) -> bool:
-    """Return whether whoever uses this valid secret should renew the token now."""
+    """Return True if the holder of this valid secret should renew the token now."""
     renewal = token.renewal
     if renewal is None or token.expires == NEVER:
         return False
-    if renewal.hash and not matches_hash(secret, renewal.hash):  # somebody else has, or the answer was lost
+    if renewal.hash and not matches_hash(secret, renewal.hash):  # another holder has renewed, or a response was lost
         return True
     if not renewal.until or (renewal.earlier_expires and parse_time(renewal.earlier_expires) > at):
         return False
@@ -369,22 +369,22 @@ def is_due(token: Token, secret: str, at: datetime) -> bool:
 
 
 def renewed(token: Token, secret: str, at: datetime) -> tuple[Token, str]:
-    """Return the token as its holder has it from now on, and its secret: the old ones if it is too early.
+    """Return the renewed token and its new secret, or the current token and secret if it is too early.
 
     `secret` must be valid.
     """
     renewal = token.renewal
     if renewal is None or not is_due(token, secret, at):
         return token, secret
-    # Nobody can tell what takes the place of a secret without both the key and that secret.
-    following = b64(hmac.new(renewal.key.encode(), secret.encode(), hashlib.sha256).digest())
+    # The next secret can't be derived without both the renewal key and the current secret.
+    next_secret = b64(hmac.new(renewal.key.encode(), secret.encode(), hashlib.sha256).digest())
     if renewal.hash and not matches_hash(secret, renewal.hash):
-        return token, following
+        return token, next_secret
     end = min(at + lifetime_of(token), parse_time(renewal.until))
     next_renewal = attrs.evolve(
         renewal,
-        hash=hash_secret(following),
+        hash=hash_secret(next_secret),
         earlier_hash=renewal.hash or token.token_hash,
         earlier_expires=token.expires,
     )
-    return attrs.evolve(token, expires=format_time(end), updated_at=milliseconds(at), renewal=next_renewal), following
+    return attrs.evolve(token, expires=format_time(end), updated_at=milliseconds(at), renewal=next_renewal), next_secret

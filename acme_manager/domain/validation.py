@@ -65,7 +65,7 @@ def validate_certificate(
     """
     try:
         defect = _find_defect(chain, csr, identifiers, replaces, private_ca=private_ca)
-        objections = [] if defect else list(_client_objections(chain, identifiers))
+        rejections = [] if defect else list(_client_objections(chain, identifiers))
     except (*UNREADABLE_X509, InvalidRequest) as error:
         raise CertificateRejected(
             f"the certificate that the CA returned can't be read: {error}. Report this error to the CA's operator",
@@ -73,11 +73,11 @@ def validate_certificate(
         ) from error
     if defect:
         raise CertificateRejected(defect, chain)
-    tolerated = _names_of(replaces) if objections else set()
-    for name, objection in objections:
-        if name not in tolerated:
-            raise CertificateRejected(objection, chain, ca_at_fault=False)
-    return [objection for _, objection in objections]
+    tolerated_names = _names_of(replaces) if rejections else set()
+    for name, reason in rejections:
+        if name not in tolerated_names:
+            raise CertificateRejected(reason, chain, ca_at_fault=False)
+    return [reason for _, reason in rejections]
 
 
 def _find_defect(chain: str, csr: bytes, identifiers: Sequence[Identifier], replaces: str, *, private_ca: bool) -> str:
@@ -111,16 +111,18 @@ def unrequested_identities(leaf: str, identifiers: Sequence[Identifier]) -> Sequ
     """
     certificate = x509.load_pem_x509_certificate(leaf.encode())
     requested = {identifier.value for identifier in identifiers}
-    found = [
+    identities = [
         _format_attribute(attribute)
         for attribute in _subject_attributes(certificate)
         if attribute.oid not in _ATTRIBUTES_OF_ROLE and not _is_requested_attribute(attribute, requested)
     ]
-    found += [_format_san(name) for name in alternative_names(certificate) if not _is_requested_san(name, requested)]
+    identities += [
+        _format_san(name) for name in alternative_names(certificate) if not _is_requested_san(name, requested)
+    ]
     constraints = extension_of(certificate, x509.BasicConstraints)
     if constraints is not None and constraints.ca:
-        found.append("CA:TRUE")
-    return found
+        identities.append("CA:TRUE")
+    return identities
 
 
 def check_csr_for_private_ca(csr: bytes, identifiers: Sequence[Identifier]) -> None:

@@ -12,14 +12,14 @@ R = TypeVar("R")
 
 
 class Complaints(list[Complaint]):
-    """Runs checks and collects their complaints."""
+    """Runs checks and collects their validation errors."""
 
     def add(self, where: str, message: str) -> None:
-        """Add a complaint."""
+        """Add a validation error for a field."""
         self.append(Complaint(where, message))
 
     def collect(self, check: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
-        """Run a check, and return its result unless it has complaints."""
+        """Run a check and return its result. If it raises InvalidRequest, collect the errors and return None."""
         try:
             return check(*args, **kwargs)
         except InvalidRequest as error:
@@ -27,9 +27,9 @@ class Complaints(list[Complaint]):
             return None
 
     def about(self, where: str) -> bool:
-        """Return whether there is a complaint about a field."""
-        return any(one.where == where for one in self)
+        """Return True if a field has a validation error."""
+        return any(error.where == where for error in self)
 
     def raise_if_any(self) -> None:
-        """Raise InvalidRequest with all complaints, if there are any."""
+        """Raise InvalidRequest with all collected errors, if there are any."""
         raise_if_any(self)

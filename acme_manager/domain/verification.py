@@ -1,6 +1,6 @@
-"""Judges the certificate that a TLS client gets for a name that we manage.
+"""Classifies the certificate that a TLS client gets for a managed name.
 
-The agent applies this rule to what services serve, and the server to discovered certificates.
+The agent applies this rule to the certificates that services serve, and the server to discovered certificates.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 
 class NameStatus(enum.StrEnum):
-    """What a client gets for a managed name."""
+    """The status of the certificate that a client gets for a managed name."""
 
     CURRENT = "current"  # the managed certificate
     OUTDATED = "outdated"  # a valid certificate that the managed certificate replaces
@@ -45,7 +45,7 @@ def covers(names: Collection[str], name: str) -> bool:
 
 
 def judge_name(name: str, served: CertificateFacts, managed: CertificateFacts, now: datetime) -> NameStatus:
-    """Judge the certificate that is `served` for a name of the `managed` certificate."""
+    """Classify the certificate that is `served` for a name of the `managed` certificate."""
     if not covers(served.names, name):
         return NameStatus.FOREIGN
     if served.ends <= now:
