@@ -356,7 +356,8 @@ class StorageSurvey:
 
     def _read(self, key: str, value: Mapping[str, Any]) -> Content:
         """Decode a version. Raises ValueError or InvalidRequest, with the reason, if ACME Manager did not write it."""
-        if unknown_fields := foreign_fields(value):
+        unknown_fields = foreign_fields(value)
+        if unknown_fields:
             raise ValueError(f"has fields that ACME Manager does not write: {', '.join(unknown_fields)}")
         stored = stored_from_json(value)
         if not stored.cert:

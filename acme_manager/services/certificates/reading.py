@@ -80,7 +80,8 @@ class ReadableCertificates:
     def sees(self, access: Access, key: str) -> bool:
         """Return True if the certificate with that key is visible; without a certificate, its latest request."""
         certificate = self._state.certificates.get(key)
-        if certificate is None and (attempts := self._attempts.of(CertificateId.from_key(key))):
+        attempts = self._attempts.of(CertificateId.from_key(key)) if certificate is None else ()
+        if attempts:
             with suppress(ValueError):  # written by a node of another version
                 certificate = attempt_from_json(attempts[0]).request
         return certificate is not None and access.covers(certificate)

@@ -12,7 +12,7 @@ from acme_manager.services.orders.records import OrderRecord
 
 
 class Fate(enum.Enum):
-    """What to do with an order whose process has died, or whose callers have given up."""
+    """The action for an interrupted order, whose process has died or whose callers have given up."""
 
     GO_ON = "it is for what is wanted"
     SETTLE = "its certificate is stored, or a later one: only the steps after that can be missing"

@@ -186,8 +186,8 @@ class Recovery:
             return RestoredRevocations(droppable=expired, restored=len(lost))
 
     async def _stored_in_engine(self, serials: Collection[int]) -> list[x509.Certificate]:
-        looked_up = list(islice(serials, _MAX_ENGINE_LOOKUPS))
-        results = await together(partial(stored_certificate, self._engine), looked_up, at_once=MAX_CONCURRENCY)
+        serials_to_read = list(islice(serials, _MAX_ENGINE_LOOKUPS))
+        results = await together(partial(stored_certificate, self._engine), serials_to_read, at_once=MAX_CONCURRENCY)
         return [stored.certificate for stored in results if stored]
 
     async def _revoke_lost(
