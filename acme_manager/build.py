@@ -1,4 +1,4 @@
-"""Facts about the build and the installation of this program, for `-version` and for metrics."""
+"""Provides build information for `-version` and metrics, and locates the files of this installation."""
 
 from __future__ import annotations
 
@@ -23,13 +23,16 @@ _FOLDERS = (_CHECKOUT / "config", _OURS)  # in a checkout, in any other installa
 _MANUAL = (_CHECKOUT / "docs", _OURS / "docs")
 _MANUAL_SITE = (_CHECKOUT / "build/manual/site", _OURS / "manual")
 _AGENT = (_CHECKOUT / "dist/agent", _OURS / "agent")
-_PARTS = _OURS / "parts.json"  # Debian packages and images have it: what to do for each part
+_PARTS = _OURS / "parts.json"  # in Debian packages and images: how to add each optional part
 
 UNKNOWN = "unknown"  # what a Go program reports if its build was not labelled
 
 
 class Build(NamedTuple):
-    """How this program was built and installed, as far as is known. `-version` needs it, and imports no package."""
+    """The version, revision and branch of this program, as far as they are known.
+
+    This is a NamedTuple because `-version` needs it, and imports no third-party package.
+    """
 
     version: str = __version__
     revision: str = UNKNOWN
@@ -37,9 +40,9 @@ class Build(NamedTuple):
 
 
 def build() -> Build:
-    """Return what a release knows of itself, or else the metadata of the installed package.
+    """Return the build information of a release, or else the metadata of the installed package.
 
-    Revision and branch are known there if it was installed from a repository (PEP 610).
+    The metadata has a revision and a branch if the package was installed from a repository (PEP 610).
     """
     if __revision__:
         return Build(revision=__revision__)
@@ -52,12 +55,12 @@ def build() -> Build:
 
 
 def shipped(name: str) -> Path:
-    """Return where a file of `config/` is in this installation."""
+    """Return the path of a file of `config/` in this installation."""
     return _find(name, _FOLDERS) or Path("config", name)
 
 
 def manual(page: str) -> Path:
-    """Return where a page of `docs/` is in this installation."""
+    """Return the path of a page of `docs/` in this installation."""
     return _find(page, _MANUAL) or Path("docs", page)
 
 
@@ -72,17 +75,19 @@ def _find(name: str, folders: Sequence[Path]) -> Path | None:
 
 
 def how_to_add(part: str) -> str:
-    """Return the command that adds an optional part (`embedded`, `lego`, `lexicon`) to this installation, or `agent`.
+    """Return the command that installs an optional part: `embedded`, `lego`, `lexicon` or `agent`.
 
-    Its lock file is in the checkout, or came with the wheel. Packages and images have no pip, but say what to do.
+    The part's lock file is in the checkout, or came with the wheel. Packages and images have no pip, and ship their own
+    instructions.
     """
     if _PARTS.is_file():
         return str(json.loads(_PARTS.read_text(encoding="utf-8"))[part])
     if part == "agent":
         return "build them in a checkout: `scripts/release --agent`"
-    lock, pip = shipped(f"{part}.lock"), Path(sys.prefix, "bin", "pip")
+    lock_file = shipped(f"{part}.lock")
+    pip = Path(sys.prefix, "bin", "pip")
     command = [str(pip)] if pip.exists() else ["pip", "--python", sys.prefix]  # uv makes environments without one
-    return shlex.join([*command, "install", "-r", str(lock)])
+    return shlex.join([*command, "install", "-r", str(lock_file)])
 
 
 def agent_packages() -> Path:
@@ -92,9 +97,9 @@ def agent_packages() -> Path:
 
 def version_block(program: str) -> str:
     """Return the lines that `-version` prints."""
-    known = build()
+    build_info = build()
     return (
-        f"{program}, version {known.version} (branch: {known.branch}, revision: {known.revision})\n"
+        f"{program}, version {build_info.version} (branch: {build_info.branch}, revision: {build_info.revision})\n"
         f"  build user:       {UNKNOWN}\n"
         f"  build date:       {UNKNOWN}\n"
         f"  python version:   {platform.python_version()}\n"
@@ -124,9 +129,9 @@ class AgentPackage(NamedTuple):
 
 
 class AgentPackages:
-    """A folder with them, which is at the same time a repository for apt, dnf and zypper.
+    """A folder of agent packages, which is also a repository for apt, dnf and zypper.
 
-    It is looked at each time: packages may be built or installed while the server runs.
+    The folder is scanned on every call, because packages may be built or installed while the server runs.
     """
 
     def __init__(self, given: str) -> None:
@@ -134,23 +139,25 @@ class AgentPackages:
 
     @property
     def folder(self) -> Path:
-        """Where they are, or would be."""
+        """The folder of the packages, which may not exist."""
         return Path(self._given) if self._given else agent_packages()
 
     def newest(self) -> Mapping[tuple[str, str], str]:
-        """Return the newest package for each kind of host that has one.
+        """Return the file name of the newest package for each platform that has a package.
 
-        The kinds are formats, each with an architecture as `dpkg --print-architecture` or `uname -m` calls it.
+        A platform is a package format and an architecture, as `dpkg --print-architecture` or `uname -m` prints it.
         """
-        found = {kind: [file.name for file in self.folder.glob(pattern)] for kind, pattern in _FILES.items()}
-        return {kind: max(names, key=_file_version_key) for kind, names in found.items() if names}
+        names_by_platform = {
+            target: [file.name for file in self.folder.glob(pattern)] for target, pattern in _FILES.items()
+        }
+        return {target: max(names, key=_file_version_key) for target, names in names_by_platform.items() if names}
 
     def version(self) -> str:
         """Return the version that agents of all systems can be upgraded to; empty if there are no packages."""
         return min(map(_version_of, self.newest().values()), key=_version_key, default="")
 
     def with_checksums(self) -> Sequence[AgentPackage]:
-        """Return the newest packages that can be read. It blocks: each file is hashed once."""
+        """Return the newest readable packages with their checksums. Blocks, because each file is hashed once."""
         packages = []
         for (package_format, architecture), name in self.newest().items():
             with suppress(OSError):  # the file is being replaced
@@ -168,15 +175,15 @@ def is_older_version(version: str, other: str) -> bool:
 
 def _version_key(version: str) -> tuple[tuple[int, ...], ...]:
     """Return a sort key: the release, then the number of commits since. It is empty for any other text."""
-    parts = _VERSION.match(version)
-    if parts is None:
+    match = _VERSION.match(version)
+    if match is None:
         return ()
-    return tuple(map(int, parts["release"].split("."))), (int(parts["commits"] or 0),)
+    return tuple(map(int, match["release"].split("."))), (int(match["commits"] or 0),)
 
 
 def _version_of(file_name: str) -> str:
-    found = _FILE_VERSION.match(file_name)
-    return found[1] if found else ""
+    match = _FILE_VERSION.match(file_name)
+    return match[1] if match else ""
 
 
 def _file_version_key(file_name: str) -> tuple[tuple[int, ...], ...]:

@@ -1,7 +1,7 @@
-"""The errors that this program raises.
+"""Defines the errors that this program raises.
 
-Errors carry facts as attributes, and a message for people. They know nothing about HTTP statuses (see
-api/problem_kinds.py). Adapters translate every foreign exception into one of these.
+Errors carry their details as attributes, and a human-readable message. They know nothing about HTTP statuses (see
+api/problem_kinds.py). Adapters translate every foreign exception into one of these errors.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 
 class AcmeManagerError(Exception):
-    """The base class of everything that this program raises on purpose."""
+    """The base class of all errors that this program raises deliberately."""
 
     retry_after: float | None = None
     """The seconds after which another attempt may succeed, if that is known."""
@@ -42,7 +42,7 @@ class TokenNotFound(NotFound):
 
 
 class OperationNotFound(NotFound):
-    """There is no operation with that ID."""
+    """There is no bulk operation with the given ID."""
 
     def __init__(self, id: str) -> None:
         super().__init__(f"operation '{id}' not found")
@@ -77,7 +77,10 @@ class StaleVersion(Conflict):
 
 
 class ChangedField(msgspec.Struct, frozen=True, kw_only=True):
-    """What somebody else has made of a field. `before` is its value when the caller read it, if that is known."""
+    """A field that a concurrent edit has changed.
+
+    `now` is the current value. `before` is the value that the caller read, if known.
+    """
 
     field: str
     now: str
@@ -85,16 +88,17 @@ class ChangedField(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outdated(Conflict):
-    """The caller wants to change something as it was before somebody else changed it.
+    """The caller's edit is based on an outdated version of the record.
 
-    `version` is the current one; `changes` has the fields in which the caller's version differs.
+    `version` is the current version. `changes` lists the fields in which the caller's version differs.
     """
 
     def __init__(self, version: str, changes: Sequence[ChangedField] = ()) -> None:
-        fields = ", ".join(one.field for one in changes)
+        fields = ", ".join(change.field for change in changes)
         differences = f" (fields that differ: {fields})" if fields else ""
         super().__init__(f"the record has been changed since you read it{differences}; reload it, then edit it again")
-        self.version, self.changes = version, tuple(changes)
+        self.version = version
+        self.changes = tuple(changes)
 
 
 class OperationInProgress(Conflict):
@@ -109,7 +113,10 @@ class Rejected(AcmeManagerError):
 
 
 class Complaint(msgspec.Struct, frozen=True):
-    """One problem with some input: where it is, what is wrong, and what would be right (in `message`)."""
+    """One error in some input.
+
+    `where` is the location of the error. `message` says what is wrong and what would be valid.
+    """
 
     where: str
     message: str
@@ -119,7 +126,7 @@ class Complaint(msgspec.Struct, frozen=True):
 
 
 class InvalidRequest(Rejected):
-    """A field of a request is invalid. `where` is the field's name; `complaints` has every problem found."""
+    """A field of a request is invalid. `where` is the field's name, and `validation_errors` lists all errors."""
 
     def __init__(self, message: str, where: str = "", complaints: Sequence[Complaint] = ()) -> None:
         super().__init__(message)
@@ -128,24 +135,24 @@ class InvalidRequest(Rejected):
 
 
 def raise_if_any(complaints: Sequence[Complaint]) -> None:
-    """Raise InvalidRequest with all complaints, in the words of the first, if there are any."""
+    """Raise InvalidRequest if there are validation errors. The first error provides the message."""
     if complaints:
         raise InvalidRequest(complaints[0].message, complaints[0].where, complaints)
 
 
 COMMAND_LINE = "command line"
-"""The source of a configuration's errors that are in no file."""
+"""The source of configuration errors in flags and environment variables."""
 
 FILE = "config.yml"
-"""The source of those that are in its file, whatever its name is."""
+"""The source of errors in the configuration file, regardless of the file's actual name."""
 
 IN_FILE = f"in {FILE} on all nodes (changes apply within 30 s)"
-"""Where an operator corrects something, and when that counts."""
+"""Tells the operator where to correct a setting, and when the change takes effect."""
 
-_JOURNAL = ": `journalctl -u {} -p warning`" if "JOURNAL_STREAM" in os.environ else ""  # not in containers, or by hand
+_JOURNAL = ": `journalctl -u {} -p warning`" if "JOURNAL_STREAM" in os.environ else ""  # only under systemd
 LEADERS_LOG = "see the leader's log" + _JOURNAL.format("acme-manager")
 AGENTS_LOG = "see the agent's log" + _JOURNAL.format("acme-manager-client")
-"""Where operators find what is told to nobody else."""
+"""Points the operator to the log, for details that are reported nowhere else."""
 
 
 class NeedsTls(Rejected):
@@ -161,36 +168,39 @@ class NeedsTls(Rejected):
 
 
 class ConfigInvalid(Rejected):
-    """The configuration can't be used; `complaints` has every reason. One about a whole file has that as its place."""
+    """The configuration can't be used.
+
+    `validation_errors` lists all reasons. An error about a whole file has that file as its location.
+    """
 
     def __init__(self, source: str, complaints: Sequence[Complaint]) -> None:
         super().__init__(f"{source}: " + "; ".join(map(str, complaints)))
         self.source = source
-        self.complaints = tuple(one if one.where else Complaint(source, one.message) for one in complaints)
+        self.complaints = tuple(error if error.where else Complaint(source, error.message) for error in complaints)
 
     @property
     def lines(self) -> str:
-        """A line for each complaint, which begins with the source if it is about all of that."""
-        return "\n".join(str(one) if one.where else f"{self.source}: {one}" for one in self.complaints)
+        """One line for each validation error. An error without a location is prefixed with the source."""
+        return "\n".join(str(error) if error.where else f"{self.source}: {error}" for error in self.complaints)
 
     @property
     def in_file(self) -> bool:
-        """Whether a file is wrong, and not a flag."""
+        """Whether the errors are in a file rather than in flags."""
         return self.source != COMMAND_LINE
 
 
 def wrong_flag(flag: str, message: str) -> ConfigInvalid:
-    """Return the error for a flag that can't be used, or for a variable in its place."""
+    """Return the error for an invalid flag, or for the environment variable that replaces the flag."""
     return ConfigInvalid(COMMAND_LINE, [Complaint(flag, message)])
 
 
 def wrong_setting(where: str, message: str) -> ConfigInvalid:
-    """Return the error for a flag, which begins with a dash, or for a key of `config.yml`."""
+    """Return the error for an invalid setting: a flag, which begins with a dash, or a key of `config.yml`."""
     return wrong_flag(where, message) if where.startswith("-") else ConfigInvalid(FILE, [Complaint(where, message)])
 
 
 class BackupInvalid(Rejected):
-    """A backup can't be restored: it is damaged, of something else, or of a newer release."""
+    """A backup can't be restored: the file is damaged, is not a backup, or was written by a newer release."""
 
 
 class RecordTooLarge(AcmeManagerError):
@@ -198,7 +208,7 @@ class RecordTooLarge(AcmeManagerError):
 
 
 class Denied(AcmeManagerError):
-    """The caller is not allowed to do this."""
+    """The caller is not authorized to make the request."""
 
 
 class NotAuthenticated(Denied):
@@ -228,18 +238,18 @@ class AdministratorsOnly(Denied):
 
 
 class ReadOnly(Denied):
-    """An administrator who may only look wanted to change something."""
+    """An administrator with a read-only role tried to make a change or to read a secret."""
 
     def __init__(self) -> None:
         super().__init__("your role is read-only: you can't make changes or read secrets")
 
 
 class FormRefused(Denied):
-    """A form that was not sent from one of our own pages, or not in this session."""
+    """A form was not submitted from one of this application's pages, or not in the current session."""
 
 
 class FormOutdated(FormRefused):
-    """A form that lacks the token of the session in which it was sent."""
+    """A form lacks the CSRF token of the session in which it was submitted."""
 
     def __init__(self, why: str = "the form was opened before you logged in, or on another site") -> None:
         super().__init__(f"the form's CSRF token is missing or invalid: {why}")
@@ -258,7 +268,10 @@ class ApprovalRequired(NameNotAllowed):
 
 
 class ApprovalPending(ApprovalRequired):
-    """The same, after approval requests were sent. `ids` are theirs; `new_names` had no pending request before."""
+    """A name is protected by another team, and approval requests were sent.
+
+    `ids` are the IDs of the approval requests. `new_names` are the names that had no pending request before.
+    """
 
     def __init__(self, message: str, name: str, *, ids: Sequence[str], new_names: Sequence[str]) -> None:
         super().__init__(message, name)
@@ -277,7 +290,7 @@ class RateLimited(AcmeManagerError):
 
 
 class Unavailable(AcmeManagerError):
-    """Something we depend on does not respond; retrying later may help."""
+    """A dependency does not respond. Retrying later may help."""
 
     retry_after: float
 
@@ -287,7 +300,7 @@ class Unavailable(AcmeManagerError):
 
 
 class Busy(Unavailable):
-    """The node has as many requests in progress as it takes, from everybody or from this owner."""
+    """The node has reached its limit of concurrent requests, in total or for this owner."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, 10.0)
@@ -298,7 +311,10 @@ class StorageUnavailable(Unavailable):
 
 
 class StillStarting(StorageUnavailable):
-    """This node has `read` so many certificates from storage, of about `expected`; 0: how many is not known."""
+    """This node is still loading certificates from storage.
+
+    `loaded_count` of about `expected_count` certificates are loaded. An `expected_count` of 0 means unknown.
+    """
 
     def __init__(self, read: int, expected: int = 0) -> None:
         self.so_far = f"{read:,} of {expected:,} certificates" if expected else f"{read:,} certificates so far"
@@ -307,7 +323,7 @@ class StillStarting(StorageUnavailable):
 
 
 class WrongStorage(StorageUnavailable):
-    """This node's storage is not the cluster's, or this program is too old for what is in it."""
+    """This node's storage is not the cluster's storage, or this release is too old for the stored data."""
 
     runbook_key = "wrong storage"
 
@@ -325,11 +341,11 @@ class StorageLoginRefused(StorageDenied):
 
 
 class EmbeddedStorageFailed(AcmeManagerError):
-    """Embedded storage can't start or go on; the message is for the person at the terminal."""
+    """Embedded storage can't start or continue. The message is meant for the operator at the terminal."""
 
 
 class EmbeddedStorageUnusable(EmbeddedStorageFailed):
-    """Trying again can't help: the installation, the folder or the secret is not right."""
+    """Retrying can't help: the installation, the folder or the secret of embedded storage is invalid."""
 
 
 class IssuerUnavailable(Unavailable):
@@ -337,7 +353,7 @@ class IssuerUnavailable(Unavailable):
 
 
 class OrderUnderWay(IssuerUnavailable):
-    """The CA is still working on an order, which goes on without its callers: the same request joins it."""
+    """The CA is still processing an order. The order continues in the background, and the same request joins it."""
 
 
 class OrderStalled(IssuerUnavailable):
@@ -347,7 +363,7 @@ class OrderStalled(IssuerUnavailable):
 
 
 class DirectoryUnavailable(IssuerUnavailable):
-    """Not even the CA's directory can be read."""
+    """The CA's ACME directory can't be fetched."""
 
 
 class ProviderUnavailable(Unavailable):
@@ -393,13 +409,13 @@ class Problem(msgspec.Struct, frozen=True):
         return self.type.removeprefix("urn:ietf:params:acme:error:")
 
     def __str__(self) -> str:
-        about = f"{self.identifier}: " if self.identifier else ""
-        text = f"{about}{self.detail} ({self.type})" if self.detail else f"{about}{self.type}"
+        prefix = f"{self.identifier}: " if self.identifier else ""
+        text = f"{prefix}{self.detail} ({self.type})" if self.detail else f"{prefix}{self.type}"
         return "; ".join([text, *map(str, self.subproblems)])
 
 
 class IssuanceFailed(AcmeManagerError):
-    """The order ended without a certificate. `problem` is what the CA said, if anything."""
+    """The order ended without a certificate. `problem` is the CA's problem document, if there is one."""
 
     def __init__(self, message: str, problem: Problem | None = None) -> None:
         super().__init__(message)
@@ -457,11 +473,11 @@ class IssuerRateLimited(IssuanceFailed):
 
 
 class BudgetSpent(IssuerRateLimited):
-    """The CA was not contacted: going by its known limits and our own orders, it would return `rateLimited`."""
+    """The CA was not contacted, because its known rate limits and our recent orders predict `rateLimited`."""
 
 
 class OrderRefused(AcmeManagerError):
-    """A hook in the configuration rejected an order, or could not be asked. The CA was not contacted."""
+    """A configured hook rejected an order, or could not be run. The CA was not contacted."""
 
 
 class ChallengeFailed(AcmeManagerError):
@@ -477,4 +493,6 @@ class DnsFailed(ChallengeFailed):
 
     def __init__(self, message: str, server: str = "", cause: str = "", retry_after: float | None = None) -> None:
         super().__init__(message)
-        self.server, self.cause, self.retry_after = server, cause, retry_after
+        self.server = server
+        self.cause = cause
+        self.retry_after = retry_after

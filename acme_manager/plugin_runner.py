@@ -1,6 +1,6 @@
 """Runs the configured plugins with their checksum, time limit and environment.
 
-What a plugin says goes to the caller and to our log, and never has a secret that the plugin was given.
+A plugin's output goes to the caller and to the log. Secrets that the plugin was given are masked in both.
 """
 
 from __future__ import annotations
@@ -35,15 +35,16 @@ _START = """import sys
 sys.path.append(sys.argv[1])
 del sys.argv[:2]
 with open(sys.argv[0], "rb") as file: exec(compile(file.read(), sys.argv[0], "exec"))"""
-# Of plugins that ship with us. They import nothing from the environment or their folder, but us, wherever we are.
+# Runs the shipped plugins. They can import this package wherever it is installed, but nothing from the environment or
+# from their own folder.
 INTERPRETER = (sys.executable, "-I", "-c", _START, str(_PACKAGE.parent))
 _FOLDERS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")  # in an installed wheel, in a checkout
-_GRACE = 2.0  # seconds between SIGTERM and SIGKILL
+_GRACE = 2.0  # between SIGTERM and SIGKILL
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
-_LOGGED = 8192  # the last characters of standard output
+_LOGGED = 8192  # the end of the output is logged
 _DESCRIBE = "describe"
-_INTRODUCTION = 5.0  # seconds for a program to describe itself
-_NOT_STARTED = frozenset({126, 127})  # exit codes of `prlimit`, `env` and shells for what they could not start
+_INTRODUCTION = 5.0
+_NOT_STARTED = frozenset({126, 127})  # of `prlimit`, `env` and shells that can't start a program
 
 
 class PluginFailed(AcmeManagerError):
@@ -74,14 +75,14 @@ class PluginMetrics:
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """How a plugin ended, and the JSON object that it wrote to standard output; empty if it wrote something else."""
+    """A plugin's exit code, and the JSON object on its standard output (empty if the output is no JSON object)."""
 
     returncode: int
     said: Mapping[str, Any]
 
 
 class LastRun(msgspec.Struct, frozen=True):
-    """How a plugin's latest run went, for display."""
+    """The result of a plugin's latest run, for display."""
 
     action: str
     at: datetime  # when it started
@@ -90,14 +91,14 @@ class LastRun(msgspec.Struct, frozen=True):
 
 
 class PluginRunner:
-    """Runs plugins. There is one per process, which counts their runs and remembers the latest run of each."""
+    """Runs plugins, counts their runs and remembers the latest run of each. There is one runner per process."""
 
     def __init__(self, metrics: PluginMetrics, clock: Clock) -> None:
-        self._metrics, self._clock = metrics, clock
+        self._metrics = metrics
+        self._clock = clock
         self.last_runs: dict[str, LastRun] = {}
-        self._fine: dict[
-            str, tuple[Program, tuple[object, ...]]
-        ] = {}  # by plugin: what would have started, and its file
+        # By plugin name: the program that last passed the checks, and the fingerprint of its file.
+        self._fine: dict[str, tuple[Program, tuple[object, ...]]] = {}
 
     async def run(
         self,
@@ -124,11 +125,13 @@ class PluginRunner:
                 path=str(plugin.path),
             )
         program = _program(plugin, interpreter)
-        at, began, outcome = self._clock.now(), trio.current_time(), "cancelled"
+        started_at = self._clock.now()
+        start_time = trio.current_time()
+        outcome = "cancelled"
         try:
             with trio.fail_after(plugin.timeout):
-                done = await run_confined(program, arguments, env=plugin.env, stdin=stdin, grace=_GRACE)
-            outcome = str(done.returncode)
+                completed = await run_confined(program, arguments, env=plugin.env, stdin=stdin, grace=_GRACE)
+            outcome = str(completed.returncode)
         except trio.TooSlowError:
             outcome = "timeout"
             raise PluginFailed(
@@ -145,57 +148,63 @@ class PluginRunner:
                 "prints less"
             ) from error
         finally:
-            seconds = trio.current_time() - began
+            seconds = trio.current_time() - start_time
             self._metrics.runs.labels(plugin.name, action, outcome).inc()
             self._metrics.seconds.labels(plugin.name, action).observe(seconds)
-            self.last_runs[plugin.name] = LastRun(action, at, seconds, outcome)
-        mask = await aside(any(name.endswith("_FILE") for name in plugin.env), Mask, plugin.env)
-        _report(_log.warning if done.returncode and not optional else _log.debug, plugin, action, done, mask)
-        return Answer(done.returncode, read_object(done.stdout, mask))
+            self.last_runs[plugin.name] = LastRun(action, started_at, seconds, outcome)
+        reads_secret_files = any(name.endswith("_FILE") for name in plugin.env)
+        mask = await aside(reads_secret_files, Mask, plugin.env)
+        log_method = _log.warning if completed.returncode and not optional else _log.debug
+        _report(log_method, plugin, action, completed, mask)
+        return Answer(completed.returncode, read_object(completed.stdout, mask))
 
     async def describe(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> Mapping[str, Any]:
-        """Start a plugin to ask what it is, which changes nothing; empty if it can't tell.
+        """Run a plugin's `describe` action, which has no side effects, and return its output.
 
-        Raises PluginFailed if it can't be started, or does not end.
+        The result is empty if the plugin doesn't support the action. Raises PluginFailed if the plugin can't be started
+        or does not exit.
         """
-        hurried = attrs.evolve(plugin, timeout=min(plugin.timeout, _INTRODUCTION))
-        answer = await self.run(hurried, _DESCRIBE, [_DESCRIBE], b"{}", interpreter=interpreter, optional=True)
-        if answer.returncode in _NOT_STARTED:
-            tried = f"'{plugin.path} {_DESCRIBE}' exited with code {answer.returncode}"
+        short_timeout_plugin = attrs.evolve(plugin, timeout=min(plugin.timeout, _INTRODUCTION))
+        result = await self.run(
+            short_timeout_plugin, _DESCRIBE, [_DESCRIBE], b"{}", interpreter=interpreter, optional=True
+        )
+        if result.returncode in _NOT_STARTED:
+            exit_description = f"'{plugin.path} {_DESCRIBE}' exited with code {result.returncode}"
             raise PluginFailed(
-                f"plugin '{plugin.name}' needs a program that is missing. The test command {tried}. Run that command "
-                "on the server to see which program is missing, and install the program"
+                f"plugin '{plugin.name}' needs a program that is missing. The test command {exit_description}. Run "
+                "that command on the server to see which program is missing, and install the program"
             )
-        return {} if answer.returncode else answer.said
+        return {} if result.returncode else result.said
 
     async def trouble(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:
-        """Start a plugin to see whether it would work, and return what it lacks; empty if it lacks nothing."""
+        """Run a plugin's `describe` action, and return its unmet requirements as text. Empty if all are met."""
         try:
-            said = await self.describe(plugin, interpreter)
+            output = await self.describe(plugin, interpreter)
         except PluginFailed as error:
             return str(error)
-        unset = [name for name in texts(said.get("required")) if not {name, f"{name}_FILE"} & plugin.env.keys()]
+        unset = [name for name in texts(output.get("required")) if not {name, f"{name}_FILE"} & plugin.env.keys()]
         if unset:
             return f"needs {', '.join(unset)} in 'env'"
-        known = (*texts(said.get("required")), *texts(said.get("optional")))
-        return misspelt(plugin.env, known) or "; ".join(texts(said.get("missing")))
+        supported_variables = (*texts(output.get("required")), *texts(output.get("optional")))
+        return misspelt(plugin.env, supported_variables) or "; ".join(texts(output.get("missing")))
 
     async def refusal(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> str:
-        """Return why a plugin would not be started, without starting it; empty if it would.
+        """Return the reason why a plugin would not be started, without starting it. Empty if it would start.
 
-        Looks into the file only if it has changed since it was fine.
+        The file is read again only if it has changed since it last passed this check.
         """
         program = _program(plugin, interpreter)
-        fine = program, state_of_files(plugin.path)
-        if self._fine.get(plugin.name) != fine:
-            if why := await refusal(program):
-                return why
-            self._fine[plugin.name] = fine
+        program_state = program, state_of_files(plugin.path)
+        if self._fine.get(plugin.name) != program_state:
+            reason = await refusal(program)
+            if reason:
+                return reason
+            self._fine[plugin.name] = program_state
         return ""
 
 
 def plugin_file(name: str) -> Path:
-    """Return the path of a plugin that ships with us. Raises FileNotFoundError if the installation lacks it."""
+    """Return the path of a shipped plugin. Raises FileNotFoundError if the installation lacks the plugin."""
     for folder in _FOLDERS:
         if (folder / name).is_file():
             return folder / name
@@ -203,8 +212,8 @@ def plugin_file(name: str) -> Path:
 
 
 def texts(value: object) -> tuple[str, ...]:
-    """Return the texts in a list that a program has written; none if it is something else."""
-    return tuple(one for one in value if isinstance(one, str)) if isinstance(value, list) else ()
+    """Return the strings in a list from a plugin's output. Empty if the value is not a list."""
+    return tuple(item for item in value if isinstance(item, str)) if isinstance(value, list) else ()
 
 
 def _program(plugin: Plugin, interpreter: Sequence[str]) -> Program:
@@ -218,12 +227,12 @@ def _program(plugin: Plugin, interpreter: Sequence[str]) -> Program:
 
 
 def read_object(stdout: bytes, mask: Mask) -> Mapping[str, Any]:
-    """Return the JSON object that a program wrote; empty if it wrote anything else. Never raises."""
+    """Return the JSON object that a program wrote, with secrets masked. Empty for other output. Never raises."""
     try:
-        said = mask.document(json.loads(stdout.decode(json.detect_encoding(stdout), "replace")))
+        document = mask.document(json.loads(stdout.decode(json.detect_encoding(stdout), "replace")))
     except (ValueError, RecursionError):
         return {}
-    return said if isinstance(said, dict) else {}
+    return document if isinstance(document, dict) else {}
 
 
 def _report(log: Callable[..., object], plugin: Plugin, action: str, done: Completed, mask: Mask) -> None:

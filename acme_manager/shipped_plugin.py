@@ -1,6 +1,6 @@
-"""The DNS plugins that ship with us (plugins/): what each reads, and what they have in common.
+"""Describes the shipped DNS plugins (plugins/), and provides the code that they share.
 
-Each is a process that lives for a moment, so this has nothing but Python's own library.
+Each plugin runs as a short-lived process, so this module imports only the standard library.
 """
 
 from __future__ import annotations
@@ -23,29 +23,29 @@ from typing import Any, NamedTuple
 Answer = tuple[int, Mapping[str, str], Any]
 _PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy")
 WEB = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_PROXIES)
-"""The variables that all share; the first two specify CAs to trust instead of the system's."""
+"""The variables of all plugins that use HTTP. The first two specify CAs to trust instead of the system's CAs."""
 ANSWER_LIMIT = 1 << 26  # bytes
-secrets: list[str] = []  # never shown, not even if a server repeats them
+secrets: list[str] = []  # masked in all output, even if a server echoes them
 
 
 class Shipped(NamedTuple):
-    """What the server knows of a plugin. Every variable with one of the prefixes is meant for it."""
+    """The server's description of a shipped plugin. Every variable with one of the prefixes belongs to the plugin."""
 
     name: str
     summary: str
     prefixes: tuple[str, ...]  # the first is used for POLLING_INTERVAL and PROPAGATION_TIMEOUT
     optional: tuple[str, ...]
     required: Mapping[str, str] = {}  # variable to a description of its value
-    one_of: Mapping[str, str] = {}  # the same, but one is enough; also listed in `optional`
-    also: tuple[str, ...] = ()  # lego's other names for it
+    one_of: Mapping[str, str] = {}  # like `required`, but any one is enough; also listed in `optional`
+    also: tuple[str, ...] = ()  # lego's aliases of the plugin's name
     recorded: bool = False  # tested against a mock server that answers as documented, not against a real one
     patience: float = 120.0  # seconds; the default of PROPAGATION_TIMEOUT
     limit: float = 90.0  # seconds allowed per run; the plugin limits each of its requests
-    keeps: int = 0  # how many values of a name; 0: unlimited, or unknown
+    keeps: int = 0  # maximum number of TXT values per name; 0: unlimited or unknown
 
     @property
     def variables(self) -> tuple[str, ...]:
-        """All variables that it may get, without the `_FILE` forms."""
+        """All variables that the plugin may receive, without the `_FILE` forms."""
         timing = (f"{self.prefixes[0]}PROPAGATION_TIMEOUT", f"{self.prefixes[0]}POLLING_INTERVAL")
         return (*self.required, *self.optional, *timing)
 
@@ -110,24 +110,30 @@ SHIPPED = (
 
 
 class Refused(Exception):
-    """Nothing was done. The message tells people why; `cause` is credentials, zone, unavailable or input."""
+    """The action was not performed.
+
+    The message gives the reason. `cause` is credentials, zone, unavailable or input.
+    """
 
     def __init__(self, error: str, cause: str = "input", retry_after: int | None = None) -> None:
         super().__init__(error)
-        self.error, self.cause, self.retry_after = error, cause, retry_after
+        self.error = error
+        self.cause = cause
+        self.retry_after = retry_after
 
 
 class NoRedirects(urllib.request.HTTPRedirectHandler):
-    """Credentials are sent only to the configured address."""
+    """Refuses HTTP redirects, so that credentials are sent only to the configured address."""
 
     def redirect_request(self, *_: Any) -> None:
-        """Follow none."""
+        """Decline to follow the redirect."""
 
 
 def setting(*names: str, default: str = "") -> str:
     """Return the first of these variables that is set; NAME_FILE can specify a file with the value instead."""
     for name in names:
-        value, path = os.environ.get(name, "").strip(), os.environ.get(f"{name}_FILE", "").strip()
+        value = os.environ.get(name, "").strip()
+        path = os.environ.get(f"{name}_FILE", "").strip()
         if path and not value:
             try:
                 with open(path, encoding="utf-8-sig") as file:
@@ -142,7 +148,10 @@ def setting(*names: str, default: str = "") -> str:
 
 
 def secret(*names: str) -> str:
-    """Return such a value for a header. Invisible characters and curly quotes come from editors and mails."""
+    """Return a secret variable for use in an HTTP header, and register it for masking.
+
+    Invisible characters and curly quotes, which editors and mail programs add, are stripped.
+    """
     value = setting(*names).strip(" \ufeff\u200b\u2060\u2018\u2019\u201c\u201d\u201e")
     if value:
         secrets.append(value)
@@ -154,42 +163,47 @@ def secret(*names: str) -> str:
 
 
 def mask_all(public: Collection[str]) -> None:
-    """Never show the values of all other variables, nor the files that they specify, nor either as part of a URL."""
-    found = set()
+    """Register the values of all variables that are not in `public` for masking.
+
+    The contents of the files that these variables specify are masked too, and so are the URL-encoded forms.
+    """
+    secret_values = set()
     for name, value in os.environ.items():
         if name in public:
             continue
-        found.add(value)
+        secret_values.add(value)
         if name.endswith(("_FILE", "_PATH")):
             with suppress(OSError, ValueError), open(value, encoding="utf-8-sig") as file:
-                found.add(file.read(65536).strip())
-    found |= {quoted for value in found for quoted in (urllib.parse.quote(value, ""), urllib.parse.quote_plus(value))}
-    secrets.extend(sorted((value for value in found if len(value) >= 4), key=len, reverse=True))
+                secret_values.add(file.read(65536).strip())
+    secret_values |= {
+        quoted for value in secret_values for quoted in (urllib.parse.quote(value, ""), urllib.parse.quote_plus(value))
+    }
+    secrets.extend(sorted((value for value in secret_values if len(value) >= 4), key=len, reverse=True))
 
 
 def needed(name: str, value: str, what: str) -> str:
-    """Return a variable's value, which must not be empty."""
+    """Return a variable's value. Raises Refused if the value is empty; `what` describes the expected value."""
     if not value:
         raise Refused(f"{name} is not set; it must be {what}")
     return value
 
 
 def address(name: str, what: str, default: str = "") -> str:
-    """Return a URL without its final slash."""
+    """Return the validated URL in a variable, without its final slash. `what` describes the expected value."""
     url = needed(name, setting(name, default=default), what).rstrip("/")
     try:
         parts = urllib.parse.urlsplit(url)
-        good = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and "@" not in parts.netloc
-        good = good and not (parts.query or parts.fragment)
+        is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and "@" not in parts.netloc
+        is_valid = is_valid and not (parts.query or parts.fragment)
     except ValueError:
-        good = False
-    if not good or not (url.isascii() and url.isprintable()):
+        is_valid = False
+    if not is_valid or not (url.isascii() and url.isprintable()):
         raise Refused(f"{name} must be {what}, such as https://host:8443, without a user name and password")
     return url
 
 
 def number(name: str, default: float, least: float = 0.001, most: float = 86400) -> float:
-    """Return a number, mostly of seconds."""
+    """Return the number in a variable, usually seconds. Raises Refused unless it is between `least` and `most`."""
     text = setting(name, default=f"{default:g}")
     try:
         value = float(text)
@@ -201,57 +215,66 @@ def number(name: str, default: float, least: float = 0.001, most: float = 86400)
 
 
 def description(plugin: str) -> dict[str, Any]:
-    """Return what the `describe` of a plugin in SHIPPED prints."""
-    known = next(one for one in SHIPPED if one.name == plugin)
-    *_, timeout, interval = known.variables
+    """Return the output of the `describe` action for a plugin in SHIPPED."""
+    metadata = next(candidate for candidate in SHIPPED if candidate.name == plugin)
+    *_, timeout, interval = metadata.variables
     return {
         "version": 1,
         "name": plugin,
-        "summary": known.summary,
-        "required": [*known.required],
-        "optional": known.variables[len(known.required) :],
-        "timing": {"timeout": number(timeout, known.patience), "interval": number(interval, 2)},
+        "summary": metadata.summary,
+        "required": [*metadata.required],
+        "optional": metadata.variables[len(metadata.required) :],
+        "timing": {"timeout": number(timeout, metadata.patience), "interval": number(interval, 2)},
     }
 
 
 def proxy_handlers(url: urllib.parse.SplitResult) -> list[urllib.request.BaseHandler]:
-    """Return what makes urllib send a request directly, if it should: it doesn't know all that NO_PROXY may contain."""
-    host, listed = url.hostname or "", (os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")).lower()
-    entries = listed.replace(",", " ").split()
+    """Return the urllib handlers that bypass the proxy for a URL, if the URL is exempt from proxying.
+
+    urllib alone doesn't understand all forms of NO_PROXY entries.
+    """
+    host = url.hostname or ""
+    no_proxy = (os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")).lower()
+    entries = no_proxy.replace(",", " ").split()
     try:
         address = ipaddress.ip_address(host)
-        direct = address.is_loopback or any(
-            address in ipaddress.ip_network(one, False) for one in entries if "/" in one
+        is_direct = address.is_loopback or any(
+            address in ipaddress.ip_network(entry, False) for entry in entries if "/" in entry
         )
-    except ValueError:  # a name, or a wrong network
-        direct = host == "localhost" or any(host.endswith(one[1:]) for one in entries if one.startswith("*."))
-    if direct or urllib.request.proxy_bypass(url.netloc):
+    except ValueError:  # a host name, or an invalid network
+        is_direct = host == "localhost" or any(host.endswith(entry[1:]) for entry in entries if entry.startswith("*."))
+    if is_direct or urllib.request.proxy_bypass(url.netloc):
         return [urllib.request.ProxyHandler({})]
     proxy = urllib.request.getproxies().get(url.scheme, "")
     try:
         parts = urllib.parse.urlsplit(proxy if "://" in proxy else f"http://{proxy}")
-        good = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+        is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
     except ValueError:
-        good = False
-    if proxy and not good:
+        is_valid = False
+    if proxy and not is_valid:
         raise Refused(f"{url.scheme.upper()}_PROXY must be a URL like http://proxy.example:3128")
     return []
 
 
 def hurried(connect: Callable[..., socket.socket]) -> Callable[..., socket.socket]:
-    """Return a function that soon tries the next address at first: many hosts have IPv6 that leads nowhere."""
+    """Wrap a connect function so that its first attempt gives each address only one second.
 
-    def connect_soon(place: tuple[str, int], timeout: float | None, *more: Any, **options: Any) -> socket.socket:
+    Many hosts have IPv6 without a working route. If the first attempt fails, the full timeout applies.
+    """
+
+    def connect_with_quick_first_attempt(
+        endpoint: tuple[str, int], timeout: float | None, *args: Any, **options: Any
+    ) -> socket.socket:
         try:
-            found = connect(place, 1, *more, **options)
+            connection = connect(endpoint, 1, *args, **options)
         except socket.gaierror:
             raise
         except OSError:
-            return connect(place, timeout, *more, **options)
-        found.settimeout(timeout)
-        return found
+            return connect(endpoint, timeout, *args, **options)
+        connection.settimeout(timeout)
+        return connection
 
-    return connect_soon
+    return connect_with_quick_first_attempt
 
 
 def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, timeout: float = 30) -> Answer:
@@ -268,20 +291,22 @@ def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, ti
     request = urllib.request.Request(url, data, headers, method=method)  # noqa: S310 checked by `address`
     try:
         try:
-            answer = urllib.request.build_opener(*handlers).open(request, timeout=timeout)
+            response = urllib.request.build_opener(*handlers).open(request, timeout=timeout)
         except urllib.error.HTTPError as error:
-            answer = error
-        with answer:
-            status, headers, text = answer.code, answer.headers, answer.read(ANSWER_LIMIT)
+            response = error
+        with response:
+            status, headers, text = response.code, response.headers, response.read(ANSWER_LIMIT)
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLCertVerificationError):
-            why = f"{reason.verify_message}; set SSL_CERT_FILE to a file with the certificate of its CA"
-            raise Refused(f"the TLS certificate of {parts.netloc} can't be trusted: {why}") from None
-        why = getattr(reason, "strerror", None) or str(reason) or type(reason).__name__
+            detail = f"{reason.verify_message}; set SSL_CERT_FILE to a file with the certificate of its CA"
+            raise Refused(f"the TLS certificate of {parts.netloc} can't be trusted: {detail}") from None
+        detail = getattr(reason, "strerror", None) or str(reason) or type(reason).__name__
         if len(handlers) == 1 and urllib.request.getproxies().get(parts.scheme, "").startswith("https:"):
-            why += f"; {parts.scheme.upper()}_PROXY is an https:// URL, but this plugin supports only http:// proxies"
-        raise Refused(f"{parts.netloc} can't be reached: {why}", "unavailable") from None
+            detail += (
+                f"; {parts.scheme.upper()}_PROXY is an https:// URL, but this plugin supports only http:// proxies"
+            )
+        raise Refused(f"{parts.netloc} can't be reached: {detail}", "unavailable") from None
     if 300 <= status < 400:
         raise Refused(f"{parts.netloc} redirects (HTTP status {status}); configure the address that it redirects to")
     try:
@@ -291,13 +316,14 @@ def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, ti
 
 
 def failure(who: str, status: int, headers: Mapping[str, str], said: object = "") -> Refused:
-    """Return the error for an unexpected status, with what the server said about it."""
+    """Return the error for an unexpected HTTP status. `who` names the server, and `said` is its error message."""
     causes = {401: "credentials", 403: "credentials", 404: "zone", 408: "unavailable", 429: "unavailable"}
-    wait, words = headers.get("Retry-After", ""), " ".join(str(said or "").split())[:300]
+    retry_after = headers.get("Retry-After", "")
+    detail = " ".join(str(said or "").split())[:300]
     return Refused(
-        f"{who} responded with HTTP status {status}{': ' if words else ''}{words}",
+        f"{who} responded with HTTP status {status}{': ' if detail else ''}{detail}",
         causes.get(status, "unavailable" if status >= 500 else "input"),
-        int(wait) if wait.isascii() and wait.isdecimal() else None,
+        int(retry_after) if retry_after.isascii() and retry_after.isdecimal() else None,
     )
 
 
@@ -307,31 +333,39 @@ def main(describe: Callable[[], dict[str, Any]], change: Callable[[str, str, str
     Exit 0: done; 1: refused; 2: wrong usage.
     """
     actions = ("present", "cleanup", *more)
-    action, *rest = sys.argv[1:] or [""]
-    answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # some libraries print
+    action, *arguments = sys.argv[1:] or [""]
+    result_stream = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)  # some libraries print to standard output
     socket.create_connection = hurried(socket.create_connection)  # for urllib
     try:
-        if action == "describe" and not rest:
-            print(json.dumps(describe()), file=answers, flush=True)
-        elif action in actions and len(rest) in (2, 3):
-            name, value, zone = (*rest, "")[:3]
+        if action == "describe" and not arguments:
+            print(json.dumps(describe()), file=result_stream, flush=True)
+        elif action in actions and len(arguments) in (2, 3):
+            name, value, zone = (*arguments, "")[:3]
             change(action, f"{name.lower().rstrip('.')}.", value, zone.lower())
         else:
-            usage = " | ".join(["describe", *(f"{one} NAME VALUE [ZONE]" for one in actions)])
+            usage = " | ".join(["describe", *(f"{action_name} NAME VALUE [ZONE]" for action_name in actions)])
             print(f"usage: {os.path.basename(sys.argv[0])} {usage}", file=sys.stderr)
             return 2
         return 0
     except Refused as refused:
-        why = refused
-    except (AttributeError, IndexError, KeyError, TypeError, ValueError) as defect:  # unexpected format of a response
-        why = Refused(
-            f"the DNS provider's response has an unexpected format ({type(defect).__name__}): check the configured API "
+        reported_error = refused
+    except (
+        AttributeError,
+        IndexError,
+        KeyError,
+        TypeError,
+        ValueError,
+    ) as error:  # unexpected format of a response
+        reported_error = Refused(
+            f"the DNS provider's response has an unexpected format ({type(error).__name__}): check the configured API "
             "URL",
             "unavailable",
         )
     for value in secrets:
-        why.error = why.error.replace(value, "****")
-    document = {"error": why.error, "cause": why.cause, "retry_after": why.retry_after}
-    print(json.dumps({key: value for key, value in document.items() if value is not None}), file=answers, flush=True)
+        reported_error.error = reported_error.error.replace(value, "****")
+    document = {"error": reported_error.error, "cause": reported_error.cause, "retry_after": reported_error.retry_after}
+    print(
+        json.dumps({key: value for key, value in document.items() if value is not None}), file=result_stream, flush=True
+    )
     return 1

@@ -1,9 +1,10 @@
-"""dns-01: where a record goes, which provider writes it, and when it is visible to the world.
+"""Solves dns-01 challenges: locates each TXT record, writes it through a provider, and waits for propagation.
 
-An order gets its records once the servers that are asked show them, or DnsFailed with the reason. They are removed
-however it ends, if necessary later, but not while another order needs them. A new secret counts at once.
+An order continues once the queried name servers return its records, or fails with DnsFailed and the reason. The records
+are removed whatever the order's outcome, later if necessary, but not while another order needs them. A changed secret
+applies immediately.
 
-Public modules: `solver` has a solver for each order; `preflight` and `lookup` check DNS before an order; `registry`,
-`providers`, `credentials` and `plugin` are what the configuration can choose; `challenge` has the names of records.
-Begin with `solver.py`.
+Public modules: `solver` creates a solver for each order; `preflight` and `lookup` check DNS before an order;
+`registry`, `providers`, `credentials` and `plugin` define the choices of the configuration; `challenge` computes the
+names of records. Begin with `solver.py`.
 """

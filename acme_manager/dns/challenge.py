@@ -1,6 +1,6 @@
-"""dns-01 without the network: where a record goes, what it contains, and what must be stored to remove it.
+"""Computes the name and value of a dns-01 record, and the data to store for its removal. Does no network I/O.
 
-RFC 8555 section 8.4. Names are absolute, lower case, without the final dot.
+See RFC 8555 section 8.4. Names are absolute, lower case, without the final dot.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ class TxtRecord:
     provider: str
     name: str
     value: str
-    credentials: str = ""  # the set that the provider uses; empty: the environment variables
-    elsewhere: str = attrs.field(default="", eq=False)  # where to write if the provider can't write at `name`
+    credentials: str = ""  # the name of the provider's credentials; empty: the environment variables
+    elsewhere: str = attrs.field(default="", eq=False)  # fallback name, if the provider can't write at `name`
     domain: str = attrs.field(default="", eq=False)
     key_authorization: str = attrs.field(default="", eq=False, repr=False)
 
     @property
     def place(self) -> tuple[str, str]:
-        """What a CA sees of it: name and value."""
+        """The part of the record that a CA sees."""
         return self.name, self.value
 
     def trace(self) -> Trace:
@@ -50,8 +50,9 @@ class TxtRecord:
 
 
 def record_of(trace: Trace) -> TxtRecord:
-    """Read what `TxtRecord.trace` wrote. Raises DnsFailed if it is not the trace of a dns-01 challenge."""
-    if missing := [name for name in ("provider", "name", "value") if name not in trace]:
+    """Parse the result of `TxtRecord.to_challenge_record`. Raises DnsFailed if it is not for a dns-01 challenge."""
+    missing = [name for name in ("provider", "name", "value") if name not in trace]
+    if missing:
         raise DnsFailed(
             f"can't clean up a DNS challenge: its stored cleanup record has no '{missing[0]}'. If an old "
             "_acme-challenge TXT record remains in DNS, delete it manually"
@@ -66,18 +67,21 @@ def record_of(trace: Trace) -> TxtRecord:
 
 
 class ServerAnswer(msgspec.Struct, frozen=True):
-    """What a server returned when it was last queried. `words` continue a sentence that starts with the server."""
+    """The result of the latest TXT query to a server.
+
+    `description` continues a sentence that starts with the server.
+    """
 
     complete: bool
     words: str
-    silent: bool = False  # it said nothing about the name; resolvers, and so CAs, then ask the next server
-    cached: bool = False  # it is what a cache remembers, perhaps from before the record was written
-    values: frozenset[str] = frozenset()  # all that the name has there
-    ttl: int = 0  # seconds for which a resolver may remember them
+    silent: bool = False  # no information about the name; resolvers and CAs then try the next server
+    cached: bool = False  # from a cache, perhaps from before the record was written
+    values: frozenset[str] = frozenset()  # all TXT values of the name on this server
+    ttl: int = 0  # seconds for which a resolver may cache the values
 
     @property
     def denies(self) -> bool:
-        """Whether the zone's data lacks the record there."""
+        """Whether the server's authoritative data lacks the record."""
         return not (self.complete or self.silent or self.cached)
 
 
@@ -92,7 +96,7 @@ def split_method(dns_challenge: str) -> tuple[str, str]:
 
 
 def challenge_name(challenge: Challenge) -> str:
-    """Return the name that the CA will query first. Raises what `record_name` raises."""
+    """Return the name that the CA will query first. Raises the same errors as `build_txt_record_name`."""
     return record_name(challenge.identifier, challenge.account if challenge.type == ACCOUNT_TYPE else "")
 
 

@@ -1,7 +1,7 @@
-"""lego's DNS providers by name, and the variables that each of them reads. The data is in data/lego_providers.txt.
+"""Lists lego's DNS providers, and the variables that each reads. The data is in data/lego_providers.txt.
 
-The table decides which environment variables the process of a provider gets, and finds those that are meant for the
-provider but that it does not know.
+The table decides which environment variables a provider's process gets, and detects unknown variables that are meant
+for the provider.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from acme_manager.dns.propagation import Timing
 from acme_manager.dns.providers import COMMON, ProviderVariables, which_instead
 from acme_manager.errors import Complaint
 
-_ALIKE = 0.9  # how similar two names of variables must be for one to be a misspelling of the other
+_ALIKE = 0.9  # the minimum for a variable name to count as a misspelling
 _NOT_OURS = ("DO_NOT_TRACK",)  # variables of other programs that look like a provider's
 
 
 class LegoProvider(msgspec.Struct, frozen=True, kw_only=True):
-    """One provider. `variables` start with the first prefix or with none of them."""
+    """The table entry of one lego provider. Each of the `variables` starts with the first prefix, or has no prefix."""
 
     name: str
-    title: str  # what people call it
+    title: str  # for display
     also: tuple[str, ...]
     prefixes: tuple[str, ...]  # without the final `_`; a variable may have any of them
     variables: tuple[str, ...]
     timing: Timing  # lego's own defaults
-    in_memory: bool  # it can remove a record only in the process that wrote it
-    sweeps: bool  # it removes all TXT records of a name at once
-    keeps: int  # how many values of a name; 0: unlimited, or unknown
-    clouds: tuple[str, ...] = ()  # prefixes of variables that other programs for the same cloud read, too
+    in_memory: bool  # only the process that wrote a record can remove it
+    sweeps: bool  # a removal deletes all TXT records of the name
+    keeps: int  # 0: unlimited or unknown
+    clouds: tuple[str, ...] = ()  # of variables that other programs for the same cloud also read
 
     def spellings(self, variable: str) -> tuple[str, ...]:
         """Return a variable with each of the prefixes, in their order."""
-        first = f"{self.prefixes[0]}_"
-        if not variable.startswith(first):
+        main_prefix = f"{self.prefixes[0]}_"
+        if not variable.startswith(main_prefix):
             return (variable,)
-        return tuple(f"{prefix}_{variable.removeprefix(first)}" for prefix in self.prefixes)
+        return tuple(f"{prefix}_{variable.removeprefix(main_prefix)}" for prefix in self.prefixes)
 
     @property
     def known(self) -> frozenset[str]:
@@ -51,7 +51,7 @@ class LegoProvider(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def accepted(self) -> tuple[str, ...]:
-        """Those, sorted."""
+        """All variable names, sorted."""
         return tuple(sorted(self.known))
 
     def owns(self, variable: str) -> bool:
@@ -59,15 +59,17 @@ class LegoProvider(msgspec.Struct, frozen=True, kw_only=True):
 
         The longest prefix decides: `YANDEX_CLOUD_X` is not for `yandex`.
         """
-        longest = max((prefix for prefix in _prefixes() if variable.startswith(f"{prefix}_")), key=len, default="")
-        return longest in self.prefixes and variable not in _NOT_OURS
+        longest_prefix = max(
+            (prefix for prefix in _prefixes() if variable.startswith(f"{prefix}_")), key=len, default=""
+        )
+        return longest_prefix in self.prefixes and variable not in _NOT_OURS
 
     def reads(self, variable: str) -> bool:
         """Return whether the provider reads a variable, or the file that it specifies."""
         return self.knows(variable) or variable.startswith(self.clouds)
 
     def knows(self, variable: str) -> bool:
-        """Return whether a variable, or the one whose file it specifies, is in the table."""
+        """Return whether a variable, with or without the suffix `_FILE`, is in the provider's table entry."""
         return not {variable, variable.removesuffix("_FILE")}.isdisjoint(self.known)
 
 
@@ -77,17 +79,17 @@ def lego_providers() -> Mapping[str, LegoProvider]:
     text = (files("acme_manager.dns") / "data" / "lego_providers.txt").read_text(encoding="utf-8")
     entries = list(_entries(text.splitlines()))
     clouds = {head: variables for head, variables in entries if " " not in head}
-    found = (_provider(head, variables, clouds) for head, variables in entries if head not in clouds)
-    return {name: one for one in found for name in (one.name, *one.also)}
+    providers = (_provider(head, variables, clouds) for head, variables in entries if head not in clouds)
+    return {name: provider for provider in providers for name in (provider.name, *provider.also)}
 
 
 @cache
 def _prefixes() -> frozenset[str]:
-    return frozenset(prefix for one in lego_providers().values() for prefix in one.prefixes)
+    return frozenset(prefix for provider in lego_providers().values() for prefix in provider.prefixes)
 
 
 def _entries(lines: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
-    """Yield each entry's first line, and the words of the others."""
+    """Yield the first line of each entry, and the words of its continuation lines."""
     entry: list[str] = []
     for line in (*lines, "end"):
         if not line or line.startswith("#"):
@@ -100,65 +102,70 @@ def _entries(lines: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
 
 
 def _provider(head: str, variables: list[str], clouds: Mapping[str, list[str]]) -> LegoProvider:
-    facts, _, title = head.partition(" = ")
-    names, prefixes, timing, *marks = facts.split()
+    fields, _, title = head.partition(" = ")
+    names, prefixes, timing, *flags = fields.split()
     timeout, interval = timing.split("/")
-    name, *also = names.split(",")
+    name, *aliases = names.split(",")
     return LegoProvider(
         name=name,
         title=title,
-        also=tuple(also),
+        also=tuple(aliases),
         prefixes=tuple(prefixes.split(",")),
-        variables=tuple(name for one in variables for name in clouds.get(one, [one])),
+        variables=tuple(name for variable in variables for name in clouds.get(variable, [variable])),
         timing=Timing(timeout=float(timeout), interval=float(interval)),
-        in_memory="in-memory" in marks,
-        sweeps=not {"sweeps", "one"}.isdisjoint(marks),
-        keeps=1 if "one" in marks else 0,
-        clouds=tuple(one.removesuffix("*") for one in variables if one in clouds),
+        in_memory="in-memory" in flags,
+        sweeps=not {"sweeps", "one"}.isdisjoint(flags),
+        keeps=1 if "one" in flags else 0,
+        clouds=tuple(variable.removesuffix("*") for variable in variables if variable in clouds),
     )
 
 
 def own_variables(provider: LegoProvider, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for a provider's process. File names become absolute, because it runs in its own folder.
+    """Return the variables for a provider's process. Paths become absolute, because it runs in its own folder.
 
-    Files in place of values are read here: the libraries of clouds know no `_FILE`. Raises ConfigInvalid with each
-    variable that is meant for the provider but that it does not read, and with each file that can't be read.
+    `_FILE` variables are read here, because cloud libraries don't support them. Raises ConfigInvalid for each unknown
+    variable that is meant for the provider, and for each file that can't be read.
     """
     settings = ProviderVariables(environ, "")
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for name, value in sorted(environ.items()):
-        plain = name.removesuffix("_FILE")
+        base_name = name.removesuffix("_FILE")
         if not value:
             continue
         if not provider.reads(name):
             if provider.owns(name):
-                instead = which_instead(name, provider.known, provider.name)
-                told = f"is not a variable of DNS provider '{provider.name}'{instead}"
-                settings.complaints.append(Complaint(name, told))
-        elif name in provider.known or plain not in provider.known:
-            found[name] = _absolute(name, value)
-        elif not environ.get(plain):
-            found[plain] = settings.file(name, value)
+                suggestion = which_instead(name, provider.known, provider.name)
+                message = f"is not a variable of DNS provider '{provider.name}'{suggestion}"
+                settings.complaints.append(Complaint(name, message))
+        elif name in provider.known or base_name not in provider.known:
+            variables[name] = _absolute(name, value)
+        elif not environ.get(base_name):
+            variables[base_name] = settings.file(name, value)
     settings.check(f"DNS provider {provider.name}")
-    return found
+    return variables
 
 
 def misspelt(name: str, environ: Mapping[str, str]) -> list[Complaint]:
-    """Return variables that look like those of a provider's cloud. Not errors: other programs may read them."""
+    """Return warnings about variables that resemble those of a provider's cloud.
+
+    These are not errors, because other programs may read the variables.
+    """
     provider = lego_providers().get(name)
     if provider is None or not provider.clouds:
         return []
     unknown = [
-        one
-        for one, value in sorted(environ.items())
-        if value and one.startswith(provider.clouds) and not provider.knows(one)
-        if one.rpartition("_")[0] not in provider.known  # `AWS_ENDPOINT_URL_SQS` is for a service that is not ours
+        variable
+        for variable, value in sorted(environ.items())
+        if value and variable.startswith(provider.clouds) and not provider.knows(variable)
+        if variable.rpartition("_")[0] not in provider.known  # `AWS_ENDPOINT_URL_SQS` is for another service
     ]
-    near = {one: difflib.get_close_matches(one, provider.known, n=1, cutoff=_ALIKE) for one in unknown}
+    close_matches = {
+        variable: difflib.get_close_matches(variable, provider.known, n=1, cutoff=_ALIKE) for variable in unknown
+    }
     return [
-        Complaint(one, f"is not a variable of DNS provider '{name}'; did you mean {found[0]}?")
-        for one, found in near.items()
-        if found
+        Complaint(variable, f"is not a variable of DNS provider '{name}'; did you mean {matches[0]}?")
+        for variable, matches in close_matches.items()
+        if matches
     ]
 
 

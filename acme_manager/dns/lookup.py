@@ -1,8 +1,8 @@
 """Finds where a record belongs, and which servers are authoritative for it.
 
-There are two ways to find out. The zone's own servers are asked if they will also be queried for the record later: a
-resolver would cache for minutes that the record does not exist (RFC 2308), just before it is written. If querying them
-is switched off (`ask_authoritative`), they are probably out of reach, so the resolvers are asked instead.
+There are two methods. The zone's own servers are queried if they will also be queried for the record later: a resolver
+would cache for minutes that the record does not exist (RFC 2308), just before it is written. If queries to these
+servers are disabled (`ask_authoritative`), they are probably unreachable, so the resolvers are queried instead.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from acme_manager.util.concurrency import together
 _log = structlog.get_logger(__name__)
 
 MAX_HOPS = 8  # CNAME records in a row, as for resolvers
-_MAX_CUTS = 8  # delegations below the zone that we start from
-_MEMORY = 300.0  # seconds for which zones and their servers are cached
+_MAX_CUTS = 8  # below the starting zone
+_MEMORY = 300.0  # for zones and their servers
 _MEMORIES = 4096
 Primary = Callable[[str], Awaitable[Message]]
-"""Returns what a primary server answers to a query for a name's CNAME record. Raises DnsFailed."""
+"""Queries a primary server for a name's CNAME record, and returns the response. Raises DnsFailed."""
 
 
 class ZoneRule(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,7 +51,7 @@ class ZoneRule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ZoneRules:
-    """Finds how to query a name: by the general settings, or the exceptions in `dns_zones`."""
+    """Selects the query settings for a name: the general settings, or an override in `dns_zones`."""
 
     def __init__(self, config: DnsConfig) -> None:
         self._others = ZoneRule(
@@ -63,27 +63,33 @@ class ZoneRules:
         self._zones = {zone: self._of_zone(config, zone) for zone in config.zones}
 
     def of(self, name: str) -> ZoneRule:
-        """Return the rules of the longest zone that the name is in."""
+        """Return the settings of the longest configured zone that contains the name, or the defaults."""
         return next((self._zones[zone] for zone in enclosing(name) if zone in self._zones), self._others)
 
     def _of_zone(self, config: DnsConfig, name: str) -> ZoneRule:
-        zone, others = config.zones[name], self._others
-        looks = bool(zone.check or zone.servers)  # a zone that says where to check does so instead of the general wait
+        zone = config.zones[name]
+        defaults = self._others
+        if zone.check:
+            ask_authoritative = zone.check == AUTHORITATIVE
+            ask_resolvers = zone.check == RESOLVERS
+        else:
+            ask_authoritative = bool(zone.servers) or defaults.ask_authoritative
+            ask_resolvers = defaults.ask_resolvers
+        # A zone that specifies where to check is checked instead of using the general wait.
+        default_wait = 0.0 if zone.check or zone.servers else defaults.wait
         return ZoneRule(
-            resolvers=_servers(zone.resolvers) or others.resolvers,
+            resolvers=_servers(zone.resolvers) or defaults.resolvers,
             servers=_servers(zone.servers),
-            ask_authoritative=zone.check == AUTHORITATIVE
-            if zone.check
-            else bool(zone.servers) or others.ask_authoritative,
-            ask_resolvers=zone.check == RESOLVERS if zone.check else others.ask_resolvers,
-            wait=zone.wait or (0.0 if looks else others.wait),
+            ask_authoritative=ask_authoritative,
+            ask_resolvers=ask_resolvers,
+            wait=zone.wait or default_wait,
             timeout=zone.timeout,
             interval=zone.interval,
         )
 
 
 def remedy_for_views(own: str, zone: str) -> str:
-    """Return what helps if a provider writes into its zone `own`, and this host finds the name in `zone`."""
+    """Return advice for a provider that writes to `provider_zone`, while this host finds the name in `zone`."""
     if within(zone, own):
         return (
             f"if the zone {zone} exists only in your network (split-horizon DNS), set dns_zones.{zone}.resolvers in "
@@ -104,34 +110,36 @@ def _servers(pairs: tuple[tuple[str, int], ...]) -> tuple[Server, ...]:
 
 
 class _Found(msgspec.Struct, frozen=True):
-    """What a zone's servers say about a name, and the zone that the name is in."""
+    """The response of a zone's servers about a name, and the zone that contains the name."""
 
     zone: str
     answer: Message
 
 
 class Records(msgspec.Struct, frozen=True):
-    """A name's records of one type. `name` is the end of the CNAME chain, which is where they are."""
+    """A name's records of one type. `name` is the end of the CNAME chain, which owns the records."""
 
     name: str
     data: tuple[Rdata, ...]
 
 
 class Lookup:
-    """Makes all DNS queries about names. There is one per process: it caches zones and servers, but never records."""
+    """Makes all DNS queries about names. The single instance of a process caches zones and servers, never records."""
 
     def __init__(self, config: DnsConfig) -> None:
-        self._config, self.rules = config, ZoneRules(config).of  # the latter returns how to query a name
-        self._zones = ExpiringCache[str](_MEMORY, _MEMORIES)  # by name
-        self._servers = ExpiringCache[tuple[Server, ...]](_MEMORY, _MEMORIES)  # by zone
+        self._config = config
+        self.rules = ZoneRules(config).of
+        self._zones = ExpiringCache[str](_MEMORY, _MEMORIES)
+        self._servers = ExpiringCache[tuple[Server, ...]](_MEMORY, _MEMORIES)
         self.queries = Queries(config.timeout)
         self._system: tuple[Server, ...] = ()
         self.streams = KeptStreams()  # for providers that make changes through DNS itself
 
     def resolvers(self, name: str) -> tuple[Server, ...]:
         """Return a name's configured resolvers, or those of /etc/resolv.conf. Raises DnsFailed if there are none."""
-        if found := self.rules(name).resolvers:
-            return found
+        configured = self.rules(name).resolvers
+        if configured:
+            return configured
         if not self._system:
             with suppress(dns.resolver.NoResolverConfiguration):
                 self._system = tuple(Server(str(server)) for server in dns.resolver.Resolver().nameservers)
@@ -144,48 +152,51 @@ class Lookup:
     async def places(self, name: str, primary: Primary | None = None) -> tuple[str, ...]:
         """Return where a TXT record for `name` belongs: at the end of its CNAME chain. Raises DnsFailed.
 
-        `primary` is the server that will be told to write, if it answers queries. It is asked where only resolvers
-        could be, which would remember that there is no record.
+        `query_primary` queries the server that will receive the update, if that server answers queries. It is used
+        where the only alternative is a resolver, which would cache that there is no record.
 
-        If a wildcard's CNAME record is in the chain, the name for which it stands in comes first: a record there takes
-        precedence over the wildcard, which is for hosts. The end is for those who can't write at that name.
+        If a wildcard CNAME record is in the chain, the name that it matched comes first: a record at that name takes
+        precedence over the wildcard, which is meant for hosts. The end of the chain follows, for providers that can't
+        write at that name.
         """
         if not self._config.follow_cname:
             return (name,)
-        own: list[str] = []
+        wildcard_matches: list[str] = []
 
-        async def ask(at: str) -> Message:
-            answer = await self._ask_for_alias(at, primary)
-            if not own and (target := alias_of(answer, at)) is not None and await self._is_of_wildcard(at, target):
-                own.append(at)
-            return answer
+        async def query_and_detect_wildcard(alias: str) -> Message:
+            response = await self._ask_for_alias(alias, primary)
+            if not wildcard_matches:
+                target = alias_of(response, alias)
+                if target is not None and await self._is_of_wildcard(alias, target):
+                    wildcard_matches.append(alias)
+            return response
 
         try:
-            end, _ = await self._end_of_chain(name, ask)
+            end, _ = await self._end_of_chain(name, query_and_detect_wildcard)
         except DnsFailed:
-            if own:
-                return (own[0],)
+            if wildcard_matches:
+                return (wildcard_matches[0],)
             raise
-        return (*own, end)
+        return (*wildcard_matches, end)
 
     async def records(self, name: str, kind: RdataType) -> Records:
-        """Return the records of one type of a name, or of the name that it is an alias of. Raises DnsFailed.
+        """Return a name's records of one type, following CNAME records. Raises DnsFailed.
 
-        Where possible, the zones' own servers are queried, as by a CA: the cache of a resolver may be outdated.
+        Where possible, the authoritative servers are queried, as by a CA: the cache of a resolver may be outdated.
         """
 
-        async def ask(name: str) -> Message:
+        async def query_name(name: str) -> Message:
             if self.rules(name).ask_authoritative:
                 return (await self._at_authority(name, kind)).answer
             return await self._resolve(name, kind)
 
-        end, answer = await self._end_of_chain(name, ask)
-        return Records(end, records_of(answer, end, kind))
+        end, response = await self._end_of_chain(name, query_name)
+        return Records(end, records_of(response, end, kind))
 
     async def resolved_records(self, name: str, kind: RdataType) -> tuple[Rdata, ...]:
         """Return the records of one type that clients get from the resolvers, following CNAMEs. Raises DnsFailed."""
-        end, answer = await self._end_of_chain(name, lambda alias: self._resolve(alias, kind))
-        return records_of(answer, end, kind)
+        end, response = await self._end_of_chain(name, lambda alias: self._resolve(alias, kind))
+        return records_of(response, end, kind)
 
     async def check_signatures(self, name: str) -> None:
         """Have the resolvers validate a name's zone. Raises DnsFailed, with the cause `dnssec` if they reject it.
@@ -202,51 +213,62 @@ class Lookup:
 
     async def authoritative(self, name: str) -> tuple[Server, ...]:
         """Return every server of the zone that a name is in. Raises DnsFailed."""
-        if configured := self.rules(name).servers:
+        configured = self.rules(name).servers
+        if configured:
             return configured
         zone = self._zones.get(name)
-        known = self._servers.get(zone) if zone is not None else None
-        return known or await self._servers_of((await self._at_authority(name)).zone)
+        cached = self._servers.get(zone) if zone is not None else None
+        if cached:
+            return cached
+        authoritative_response = await self._at_authority(name)
+        return await self._servers_of(authoritative_response.zone)
 
     async def guides(self, name: str) -> Sequence[Server]:
-        """Return the servers that another program should ask for a name's zone. Raises DnsFailed.
+        """Return the servers that another program should query to find a name's zone. Raises DnsFailed.
 
-        A resolver would remember that there is no record, and may have a zone of its own for this network. Of the
-        zone's servers, it is the one that has just answered us.
+        A resolver would cache that there is no record, and may have its own zone for this network. So, where allowed,
+        the result is the authoritative server that has just responded.
         """
         if not self.rules(name).ask_authoritative:
             return self.resolvers(name)
         return self.queries.by_silence(await self.authoritative(name))[:1]
 
     async def unfit_servers(self, name: str) -> list[str]:
-        """Return the servers of a name's zone that say nothing about it, each with what it does. Raises DnsFailed."""
+        """Describe each server of a name's zone that gives no authoritative response. Raises DnsFailed."""
         servers = await self.authoritative(name) if self.rules(name).ask_authoritative else ()
 
-        async def one(server: Server) -> str:
+        async def describe_if_lame(server: Server) -> str:
             try:
-                said = unfit(await self.queries.ask(server, name, SOA, recurse=False, among=HURRY))
+                description = unfit(await self.queries.ask(server, name, SOA, recurse=False, among=HURRY))
             except NoReply as error:
-                said = str(error)
-            return f"{server} {said}" if said else ""
+                description = str(error)
+            return f"{server} {description}" if description else ""
 
-        return list(filter(None, await together(one, servers)))
+        return list(filter(None, await together(describe_if_lame, servers)))
 
     def zone_at(self, name: str, server: Server) -> str | None:
         """Return the zone in which a name was recently found, if `server` is one of the zone's own servers."""
         zone = self._zones.get(name)
         servers = self._servers.get(zone) if zone is not None else None
-        own = any(one.port == server.port and server.address in {one.address, one.name} for one in servers or ())
-        return zone if own else None
+        is_authoritative = any(
+            candidate.port == server.port and server.address in {candidate.address, candidate.name}
+            for candidate in servers or ()
+        )
+        return zone if is_authoritative else None
 
     def forget(self, name: str) -> None:
-        """Discard the cached zone and servers of a name, because they led nowhere."""
-        for one in enclosing(name):
-            self._zones.forget(one)
-            self._servers.forget(one)
+        """Discard the cached zones and servers of a name and its parents, after they have led to a failure."""
+        for zone in enclosing(name):
+            self._zones.forget(zone)
+            self._servers.forget(zone)
 
     async def _end_of_chain(self, name: str, ask: Callable[[str], Awaitable[Message]]) -> tuple[str, Message]:
         path = [name]
-        while (alias := alias_of(answer := await ask(path[-1]), path[-1])) is not None:
+        while True:
+            response = await ask(path[-1])
+            alias = alias_of(response, path[-1])
+            if alias is None:
+                return path[-1], response
             if alias in path:
                 raise DnsFailed(
                     f"the CNAME records of {name} form a loop: {' -> '.join([*path, alias])}; correct one of these "
@@ -255,7 +277,6 @@ class Lookup:
             if len(path) > MAX_HOPS:
                 raise DnsFailed(f"more than {MAX_HOPS} CNAME records in a row: {' -> '.join(path)}; shorten the chain")
             path.append(alias)
-        return path[-1], answer
 
     async def _is_of_wildcard(self, name: str, target: str) -> bool:
         """Return whether a name has its CNAME record from a wildcard, which then answers for the names below it, too.
@@ -263,46 +284,59 @@ class Lookup:
         Below a name that exists, no wildcard from above applies (RFC 4592 section 3.3.1). A DNAME record also answers
         for all names, but each has a target of its own, and no record can be written below it (RFC 6672 section 2.4).
         """
-        below = f"_.{name}"
-        return len(below) <= LONGEST_NAME and alias_of(await self._ask_for_alias(below), below) == target
+        child_name = f"_.{name}"
+        return len(child_name) <= LONGEST_NAME and alias_of(await self._ask_for_alias(child_name), child_name) == target
 
     async def _ask_for_alias(self, name: str, primary: Primary | None = None) -> Message:
-        rules = self.rules(name)
-        if rules.ask_authoritative and not rules.wait:
+        settings = self.rules(name)
+        if settings.ask_authoritative and not settings.wait:
             return (await self._at_authority(name)).answer
-        with suppress(DnsFailed), trio.move_on_after(self._config.timeout / (HURRY if rules.wait else 1)):
-            if rules.ask_authoritative:  # there may be a wait because these servers are out of reach
+        timeout = self._config.timeout / HURRY if settings.wait else self._config.timeout
+        with suppress(DnsFailed), trio.move_on_after(timeout):
+            if settings.ask_authoritative:  # a wait may be configured because these servers are unreachable
                 return (await self._at_authority(name)).answer
-            if primary is not None and await self._is_public(answer := await primary(name), name):
-                return answer
+            if primary is not None:
+                response = await primary(name)
+                if await self._is_public(response, name):
+                    return response
         return await self._resolve(name, CNAME)
 
     async def _is_public(self, answer: Message, name: str) -> bool:
-        """Return whether a primary's answer is from the zone that resolvers see, not from one of its own network."""
-        if unfit(answer) or (zone := zone_of(answer, name)) is None:
+        """Return whether a primary's response is from the zone that resolvers see, rather than an internal view."""
+        if unfit(answer):
             return False
-        seen = records_of(await self._resolve(zone, SOA), zone, SOA)
-        own = [data for rrset in answer.authority if rrset.rdtype == SOA for data in rrset]
-        return bool(seen) and _origin(seen[0]) == _origin(own[0])
+        zone = zone_of(answer, name)
+        if zone is None:
+            return False
+        public_soa = records_of(await self._resolve(zone, SOA), zone, SOA)
+        primary_soa = [data for rrset in answer.authority if rrset.rdtype == SOA for data in rrset]
+        return bool(public_soa) and _origin(public_soa[0]) == _origin(primary_soa[0])
 
     async def _at_authority(self, name: str, kind: RdataType = CNAME) -> _Found:
         """Query a name at the servers of the zone that its parent is in, or of a zone to which these refer."""
-        configured, above = self.rules(name).servers, enclosing(name)
-        zone, hosts = await self._zone_of(above if configured else above[1:] or above, refers=True), list[str]()
+        configured = self.rules(name).servers
+        candidate_zones = enclosing(name)
+        if not configured and len(candidate_zones) > 1:
+            candidate_zones = candidate_zones[1:]
+        zone = await self._zone_of(candidate_zones, refers=True)
+        hosts = list[str]()
         for _ in range(_MAX_CUTS):
             try:
                 servers = configured or await self._servers_of(zone, hosts)
-                answer = await self.queries.first_usable(servers, name, kind, zone=zone)
+                response = await self.queries.first_usable(servers, name, kind, zone=zone)
             except DnsFailed:
                 self.forget(name)
                 raise
-            below = referral(answer, name, zone)
-            if below is None:
-                own = zone_of(answer, name)
-                if own is not None or kind == CNAME:  # a name with a CNAME record is not the apex of a zone
-                    self._zones.put(name, own if own is not None else zone)
-                return _Found(own if own is not None else zone, answer)
-            zone, configured, hosts = below, (), delegated(answer, below)
+            child_zone = referral(response, name, zone)
+            if child_zone is None:
+                soa_zone = zone_of(response, name)
+                name_zone = soa_zone if soa_zone is not None else zone
+                if soa_zone is not None or kind == CNAME:  # a name with a CNAME record is not the apex of a zone
+                    self._zones.put(name, name_zone)
+                return _Found(name_zone, response)
+            zone = child_zone
+            configured = ()
+            hosts = delegated(response, child_zone)
         raise DnsFailed(
             f"the zone of {name} can't be found: more than {_MAX_CUTS} delegations in a row; check its NS records"
         )
@@ -310,13 +344,14 @@ class Lookup:
     async def _zone_of(self, names: Sequence[str], *, refers: bool = False) -> str:
         """Walk up from the first of `names` until an SOA record is found.
 
-        Some resolvers fail for names that have no records themselves. Then the names above will do if the zone `refers`
-        to those below it, because its servers are asked next.
+        Some resolvers fail for names that have no records themselves. With `accept_parent_zone`, the walk then
+        continues upward: the caller queries that zone's servers next, and follows their referrals.
 
         The resolvers are queried for each name, even below known zones: inside a company, they may know zones that the
         parent does not delegate. If servers are configured for the zone, they are queried instead.
         """
-        configured, failure = self.rules(names[0]).servers, None
+        configured = self.rules(names[0]).servers
+        failure = None
         for name in names:
             try:
                 zone = self._zones.get(name) or zone_of(await self._resolve(name, SOA, configured), name)
@@ -350,9 +385,10 @@ class Lookup:
         return DnsFailed(f"{reason}. {remedy}", cause="zone")
 
     async def _servers_of(self, zone: str, delegated_to: Sequence[str] = ()) -> tuple[Server, ...]:
-        """Return a zone's servers, or those that its parent names: many routers hide the zone of their network."""
-        if (known := self._servers.get(zone)) is not None:
-            return known
+        """Return a zone's servers, or else those in its parent's delegation: many routers hide their network's zone."""
+        cached = self._servers.get(zone)
+        if cached is not None:
+            return cached
         hosts = sorted(set(targets(await self._resolve(zone, NS), NS) or delegated_to))
         servers = tuple(sorted(chain.from_iterable(await together(self._at, hosts))))
         if not servers:
@@ -372,11 +408,11 @@ class Lookup:
         try:
             for kind in (A, AAAA):
                 addresses = targets(await self._resolve(host, kind), kind)
-                others = [Server(address, self._config.authoritative_port, host) for address in addresses]
-                if others and await self.queries.reaches(others[0]):
-                    servers = others
+                candidates = [Server(address, self._config.authoritative_port, host) for address in addresses]
+                if candidates and await self.queries.reaches(candidates[0]):
+                    servers = candidates
                     break
-                servers = servers or others  # if neither can be reached, the error names the first
+                servers = servers or candidates  # if neither can be reached, the error names the first
         except DnsFailed as error:
             _log.warning(
                 "can't resolve the address of a name server; skipping this name server. Check the zone's NS records",
@@ -390,5 +426,5 @@ class Lookup:
 
 
 def _origin(soa: Rdata) -> list[str]:
-    """Return the server and the person that an SOA record names: the same in all copies of a zone, hardly in others."""
+    """Return an SOA record's primary server and contact, which all copies of a zone share, and other zones rarely."""
     return soa.to_text().lower().split()[:2]

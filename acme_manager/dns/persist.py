@@ -1,6 +1,6 @@
-"""dns-persist-01: a permanent TXT record says which of a CA's accounts may get certificates for a name.
+"""Implements dns-persist-01: a permanent TXT record authorizes an account at a CA to get certificates for a name.
 
-draft-ietf-acme-dns-persist. We only read the record: the owner of the zone creates it, once.
+See draft-ietf-acme-dns-persist. This program only reads the record, which the zone's owner creates once.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from acme_manager.util.concurrency import together
 
 _LABEL = "_validation-persist"
 _AT_ONCE = 16
-_TAGS = ("accounturi", "policy", "persistuntil")  # all others are ignored, even twice
+_TAGS = ("accounturi", "policy", "persistuntil")  # other tags are ignored, even if repeated
 _SPACE = " \t"
 _VALUE = re.compile("[!-:<-~]*")
 _SECONDS = re.compile("[+-]?0*[0-9]{1,18}")
 
 
 class PersistRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """What a record must say: one of the CA's names, our account there and, for a wildcard, that it is included."""
+    """The required content of a dns-persist-01 record: a name of the CA, our account, and the wildcard policy."""
 
     issuers: tuple[str, ...]
     account: str
@@ -44,25 +44,27 @@ class PersistRecord(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.issuers[0]}; accounturi={self.account}{policy}"
 
     def given(self, value: str, at: datetime) -> bool:
-        """Return whether a record grants this at a given time, by the rules of Boulder, Let's Encrypt's CA.
+        """Return whether a TXT value gives this grant at a given time, by the rules of Let's Encrypt's Boulder.
 
-        The record is an issue-value (RFC 8659 section 4.2). Anything malformed makes all of it invalid.
+        The value is an issue-value (RFC 8659 section 4.2). Any malformed part makes the whole value invalid.
         """
         issuer, *parts = value.split(";")
-        known: dict[str, str] = {}
+        parameters: dict[str, str] = {}
         for part in parts:
-            tag, equals, text = (one.strip(_SPACE) for one in part.partition("="))
+            tag, equals, text = (piece.strip(_SPACE) for piece in part.partition("="))
             tag = tag.lower()
-            if not (tag and equals and _VALUE.fullmatch(text)) or tag in known:
+            if not (tag and equals and _VALUE.fullmatch(text)) or tag in parameters:
                 return False
             if tag in _TAGS:
-                known[tag] = text
-        until = known.get("persistuntil")
-        if until is not None and not (_SECONDS.fullmatch(until) and int(until) >= at.timestamp()):
+                parameters[tag] = text
+        persist_until = parameters.get("persistuntil")
+        if persist_until is not None and not (
+            _SECONDS.fullmatch(persist_until) and int(persist_until) >= at.timestamp()
+        ):
             return False
-        named = _normalized(issuer.strip(_SPACE)) in set(map(_normalized, self.issuers))
-        covered = not self.wildcard or known.get("policy", "").lower() == "wildcard"
-        return named and covered and known.get("accounturi") == self.account
+        names_issuer = _normalized(issuer.strip(_SPACE)) in set(map(_normalized, self.issuers))
+        covers_wildcard = not self.wildcard or parameters.get("policy", "").lower() == "wildcard"
+        return names_issuer and covers_wildcard and parameters.get("accounturi") == self.account
 
 
 def _normalized(issuer: str) -> str:
@@ -70,7 +72,7 @@ def _normalized(issuer: str) -> str:
 
 
 def persist_name(identifier: Identifier) -> str:
-    """Return the name of the record."""
+    """Return the name of an identifier's dns-persist-01 record."""
     return f"{_LABEL}.{identifier.base}"
 
 
@@ -80,13 +82,13 @@ def record_line(identifier: Identifier, grant: PersistRecord) -> str:
 
 
 async def is_granted(lookup: Lookup, identifier: Identifier, grant: PersistRecord, at: datetime) -> bool:
-    """Return whether the zone has such a record. Raises DnsFailed if that can't be determined."""
-    found = await lookup.records(persist_name(identifier), TXT)
-    return any(grant.given(value, at) for value in txt_values(found.data))
+    """Return whether DNS has a record that gives the grant. Raises DnsFailed if the lookup fails."""
+    records = await lookup.records(persist_name(identifier), TXT)
+    return any(grant.given(value, at) for value in txt_values(records.data))
 
 
 class PersistSolver(msgspec.Struct, frozen=True):
-    """The Solver port for dns-persist-01. It writes nothing, so it leaves nothing behind."""
+    """The ChallengeSolver for dns-persist-01. It writes no records, so it needs no cleanup."""
 
     lookup: Callable[[], Lookup]
     clock: Clock
@@ -97,21 +99,27 @@ class PersistSolver(msgspec.Struct, frozen=True):
         return PERSIST_TYPE
 
     async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
-        """Check that the records exist. Raises DnsFailed with all those that must be created."""
-        usable = [one for one in challenges if one.identifier.type is IdentifierType.DNS and one.issuers]
-        if unknown := [one.identifier for one in challenges if one not in usable]:
+        """Check that the records exist. Raises DnsFailed, which lists all records that must be created."""
+        usable = [
+            challenge
+            for challenge in challenges
+            if challenge.identifier.type is IdentifierType.DNS and challenge.issuers
+        ]
+        unsupported = [challenge.identifier for challenge in challenges if challenge not in usable]
+        if unsupported:
             raise DnsFailed(
                 f"{PERSIST_TYPE}: the CA did not provide the details needed to create a TXT record for "
-                f"{listed(unknown)}; choose another challenge type",
+                f"{listed(unsupported)}; choose another challenge type",
                 cause="input",
             )
 
-        async def missing(challenge: Challenge) -> str:
+        async def format_record_if_missing(challenge: Challenge) -> str:
             grant = PersistRecord(issuers=challenge.issuers, account=challenge.account, wildcard=challenge.wildcard)
-            there = await is_granted(self.lookup(), challenge.identifier, grant, self.clock.now())
-            return "" if there else record_line(challenge.identifier, grant)
+            exists = await is_granted(self.lookup(), challenge.identifier, grant, self.clock.now())
+            return "" if exists else record_line(challenge.identifier, grant)
 
-        lines = [line for line in dict.fromkeys(await together(missing, challenges, at_once=_AT_ONCE)) if line]
+        results = await together(format_record_if_missing, challenges, at_once=_AT_ONCE)
+        lines = [line for line in dict.fromkeys(results) if line]
         if lines:
             raise DnsFailed(
                 f"{PERSIST_TYPE} requires DNS records that do not exist; create: {', '.join(lines)}", cause="input"
@@ -120,7 +128,7 @@ class PersistSolver(msgspec.Struct, frozen=True):
 
     @asynccontextmanager
     async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:  # noqa: ARG002 required by the port
-        """Do nothing."""
+        """Do nothing, because the records are permanent."""
         yield ()
 
     async def remove(self, traces: Sequence[Trace]) -> None:

@@ -1,8 +1,8 @@
-"""The DnsProvider port for an external program, the messages to and from it, and what each says about itself.
+"""Implements the DnsProvider port with external programs, including their protocol and self-descriptions.
 
 The messages are those of version 1 in docs/reference/plugin-protocol.md. The arguments alone are enough for a plugin.
-They start with those of lego's `exec` programs, so that such a program works as a plugin without changes. Standard
-input has the same data as JSON.
+They start with the arguments of lego's `exec` programs, so that such a program works as a plugin without changes.
+Standard input has the same data as JSON.
 """
 
 from __future__ import annotations
@@ -38,12 +38,13 @@ ZoneOf = Callable[[str], Awaitable[str]]
 """Returns the zone that a name is in. Raises DnsFailed."""
 _log = structlog.get_logger(__name__)
 
-_LONGEST_SESSION = 7200.0  # seconds; longer than any server takes to show a record
+_LONGEST_SESSION = 7200.0  # longer than any propagation takes
 _AT_ONCE = 4
-_AGAIN = 600.0  # seconds until a plugin that could not describe itself is asked again
+_AGAIN = 600.0
 VERSION = 1
-PRESENT, CLEANUP = "present", "cleanup"
-HOLD = "hold"  # only for our own lego plugin: present, and cleanup when the socket's connection ends
+PRESENT = "present"
+CLEANUP = "cleanup"
+HOLD = "hold"  # only for the lego plugin: present, then clean up when the socket's connection closes
 CAUSES = ("credentials", "zone", "unavailable", "input")
 _LONGEST_ERROR = 1000
 
@@ -62,11 +63,11 @@ class RecordChange:
     ttl: int = 60
     domain: str = ""
     key_authorization: str = attrs.field(default="", repr=False)
-    socket: str = ""  # for HOLD
+    socket: str = ""  # for HOLD_ACTION
 
     @property
     def arguments(self) -> list[str]:
-        """`present|cleanup NAME. VALUE ZONE.`"""
+        """The plugin's command-line arguments: `present|cleanup NAME. VALUE ZONE.`"""
         return [self.action, f"{self.name}.", self.value, f"{self.zone}." if self.zone else ""]
 
     @property
@@ -88,7 +89,7 @@ class RecordChange:
 
 
 class PluginRefusal(msgspec.Struct, frozen=True):
-    """Why a plugin failed, in its own words. `cause` is one of CAUSES or empty; `retry_after` is in seconds."""
+    """A failure as reported by a plugin. `cause` is in FAILURE_CAUSES or empty, and `retry_after` is in seconds."""
 
     error: str
     cause: str = ""
@@ -96,9 +97,10 @@ class PluginRefusal(msgspec.Struct, frozen=True):
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):
-    """What a plugin says about itself.
+    """The output of a plugin's `describe` action.
 
-    `required` and `optional` are the variables that it reads from its `env`. Times are in seconds; 0 if not specified.
+    `required` and `optional` are the variables that the plugin reads from its `env`. Times are in seconds, and 0 if not
+    specified.
     """
 
     name: str = ""
@@ -123,7 +125,7 @@ def read_refusal(said: Mapping[str, Any]) -> PluginRefusal | None:
 
 
 def read_description(said: Mapping[str, Any]) -> Description | None:
-    """Return what a plugin says about itself, or None if that can't be read."""
+    """Return the description in a plugin's output, or None if its protocol version is not supported."""
     if said.get("version") != VERSION:
         return None
     timing = said.get("timing")
@@ -152,21 +154,23 @@ def _passing(error: str) -> str:
     return "unavailable" if is_too_fast(error) else ""
 
 
-# Sessions: runs that write a record, and remove it when they end. Many of lego's providers can remove a record only in
-# the process that wrote it. Such a process connects to a socket of ours once it has written the record, and removes it
-# when the connection ends, even if that is because we crashed.
+# A session is a plugin run that writes a record, and removes it when the run ends. Many of lego's providers can remove
+# a record only in the process that wrote it. Such a process connects to our socket once it has written the record, and
+# removes the record when the connection closes, even if this process has crashed.
 
 Start = Callable[[str], Awaitable[None]]
 """Runs the plugin to completion; the argument is the path of the socket. Raises DnsFailed."""
 
 
 class _Session:
+    """A running plugin process that keeps one TXT record in place."""
+
     def __init__(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="acme-manager-hold-"))
         self.path = str(self.folder / "socket")
         self.listener = trio.socket.socket(socket.AF_UNIX)
         self.connection: trio.socket.SocketType | None = None
-        self.scope = trio.CancelScope(shield=True)  # a cancelled order must not kill it, because it has to clean up
+        self.scope = trio.CancelScope(shield=True)  # the process must survive a cancelled order, to clean up
         self.ended = trio.Event()
         self.error: DnsFailed | None = None
 
@@ -182,15 +186,15 @@ class _Session:
     async def written(self) -> None:
         """Return once the record has been written, or the run has ended."""
 
-        async def wait() -> None:
+        async def cancel_when_plugin_exits() -> None:
             await self.ended.wait()
             nursery.cancel_scope.cancel(reason="the run has ended")
 
-        async with background(wait) as nursery:
+        async with background(cancel_when_plugin_exits) as nursery:
             self.connection, _ = await self.listener.accept()
 
     def let_go(self) -> None:
-        """Let it remove the record, whether it has already connected or is about to."""
+        """Close the socket so that the plugin removes the record, whether it has already connected or not."""
         if self.connection:
             self.connection.close()
         self.listener.close()
@@ -206,12 +210,12 @@ class PluginSessions:
 
     @property
     def open(self) -> bool:
-        """Whether this is within `lasting`, which ends the sessions."""
+        """Whether an `open_scope` block is active, which ends the sessions on exit."""
         return self._nursery is not None
 
     @asynccontextmanager
     async def lasting(self) -> AsyncIterator[None]:
-        """Allow sessions until the block ends; any that are left then are killed."""
+        """Allow sessions until the block ends, and then kill the remaining sessions."""
         async with background() as nursery:
             self._nursery = nursery
             try:
@@ -224,20 +228,24 @@ class PluginSessions:
                 self._sessions.clear()
 
     async def put(self, key: tuple[str, str], start: Start, within: float) -> None:
-        """Return once the record has been written. Raises DnsFailed; `remove` must be called even then."""
+        """Start a session, and wait until it has written its record.
+
+        Raises DnsFailed. `remove_record` must be called even then.
+        """
         assert self._nursery is not None
         if key in self._sessions:
             return
-        session = self._sessions[key] = _Session()
+        session = _Session()
+        self._sessions[key] = session
         await session.listener.bind(session.path)
         session.listener.listen(1)
         self._nursery.start_soon(partial(session.see_through, start))
-        slow = DnsFailed(
+        timeout_error = DnsFailed(
             f"the DNS plugin did not create the TXT record {key[0]} within {within:g} s; check that the "
             "plugin can reach the DNS provider",
             cause="unavailable",
         )
-        with ending_after(within, slow):
+        with ending_after(within, timeout_error):
             await session.written()
         if session.connection is None:
             session.let_go()
@@ -249,7 +257,7 @@ class PluginSessions:
             )
 
     async def remove(self, key: tuple[str, str], within: float) -> bool:
-        """Let a session remove its record, and wait until it has. Returns False if none has it. Raises DnsFailed."""
+        """End a record's session, and wait for the removal. Return False if there is no session. Raises DnsFailed."""
         session = self._sessions.pop(key, None)
         if session is None:
             return False
@@ -282,28 +290,28 @@ class PluginProvider(msgspec.Struct, frozen=True, kw_only=True):
     made_from: TxtRecord | None = None
     locks: KeyedLocks | None = None  # for a plugin that must not make concurrent changes to a zone
     sessions: PluginSessions | None = None  # for a plugin that can remove a record only in the process that wrote it
-    cause_of: Callable[[str], str] = _passing  # of an error for which the plugin gives no cause
-    variables_for: Callable[[str], Awaitable[Mapping[str, str]]] | None = None  # more, for the record of a name
-    sweeps: bool = False  # with a value, it may remove all others of the name
-    keeps: int = 0  # how many values of a name; 0: unlimited, or unknown
-    is_needed: Callable[[str], bool] = lambda _: False  # whether an order in progress has a record of a name
+    cause_of: Callable[[str], str] = _passing  # for errors without a cause from the plugin
+    variables_for: Callable[[str], Awaitable[Mapping[str, str]]] | None = None  # by record name
+    sweeps: bool = False  # removing one value may remove all other values of the name
+    keeps: int = 0  # 0: unlimited or unknown
+    is_needed: Callable[[str], bool] = lambda _: False  # by an order in progress
 
     def lasting(self) -> AbstractAsyncContextManager[None]:
         """Open the block in which records are written and removed again."""
         return self.sessions.lasting() if self.sessions else nullcontext()
 
     async def put_txt(self, name: str, value: str) -> None:
-        """Add a value. Raises DnsFailed."""
-        held = self.sessions if self.sessions and self.sessions.open else None
-        change = await self._change(HOLD if held else PRESENT, name, value)
+        """Add a TXT value. Raises DnsFailed."""
+        sessions = self.sessions if self.sessions and self.sessions.open else None
+        change = await self._change(HOLD if sessions else PRESENT, name, value)
         async with self._turn(change):
-            if held:
-                await held.put((name, value), partial(self._hold, change), self.plugin.timeout)
+            if sessions:
+                await sessions.put((name, value), partial(self._hold, change), self.plugin.timeout)
             else:
                 await self._run(self.plugin, change)
 
     async def remove_txt(self, name: str, value: str) -> None:
-        """Remove a value. Raises DnsFailed."""
+        """Remove a TXT value. Raises DnsFailed."""
         change = await self._change(CLEANUP, name, value)
         async with self._turn(change):
             if self.sweeps and self.is_needed(name):
@@ -312,8 +320,9 @@ class PluginProvider(msgspec.Struct, frozen=True, kw_only=True):
                     f"plugin '{self.plugin.name}' might also remove that order's record. If the record remains in "
                     "DNS after both orders have finished, delete it manually"
                 )
-            if not (self.sessions and await self.sessions.remove((name, value), self.plugin.timeout)):
-                await self._run(self.plugin, change)
+            if self.sessions and await self.sessions.remove((name, value), self.plugin.timeout):
+                return
+            await self._run(self.plugin, change)
 
     def _turn(self, change: RecordChange) -> AbstractAsyncContextManager[None]:
         return self.locks.hold(change.zone or change.name) if self.locks else nullcontext()
@@ -335,19 +344,19 @@ class PluginProvider(msgspec.Struct, frozen=True, kw_only=True):
         if self.variables_for:
             plugin = attrs.evolve(plugin, env={**plugin.env, **await self.variables_for(change.name)})
         try:
-            done = await self.runner.run(
+            result = await self.runner.run(
                 plugin, change.action, change.arguments, change.document, interpreter=self.interpreter
             )
         except PluginFailed as error:
             raise DnsFailed(str(error)) from error
-        if done.returncode == 0:
+        if result.returncode == 0:
             return
-        refusal = read_refusal(done.said)
-        told = refusal.error if refusal else f"exit code {done.returncode}; {LEADERS_LOG}"
+        failure = read_refusal(result.said)
+        reason = failure.error if failure else f"exit code {result.returncode}; {LEADERS_LOG}"
         raise DnsFailed(
-            f"plugin '{self.plugin.name}' failed to {change.action} the TXT record {change.name}: {told}",
-            cause=(refusal.cause or self.cause_of(refusal.error)) if refusal else "",
-            retry_after=refusal.retry_after if refusal else None,
+            f"plugin '{self.plugin.name}' failed to {change.action} the TXT record {change.name}: {reason}",
+            cause=(failure.cause or self.cause_of(failure.error)) if failure else "",
+            retry_after=failure.retry_after if failure else None,
         )
 
     async def _zone_hint(self, name: str) -> str:
@@ -368,31 +377,34 @@ class PluginSource(Source):
     name: str = "plugin"
 
     def at(self, config: Config) -> PluginSource:
-        """Return a copy with the plugins of that configuration."""
-        own = {plugin.name: plugin for plugin in config.common.plugins if plugin.type == DNS}
-        return attrs.evolve(self, plugins=own)
+        """Return a copy with the DNS plugins of the given configuration."""
+        dns_plugins = {plugin.name: plugin for plugin in config.common.plugins if plugin.type == DNS}
+        return attrs.evolve(self, plugins=dns_plugins)
 
     @override
     def provider(self, name: str, _environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:
-        """A plugin gets none of these variables: its own are in its `env`."""
+        """Set up a configured plugin. It gets only the variables of its own `env`, and none from the environment."""
         plugin = self.plugins.get(name)
         if plugin is None:
             return None
-        timing, said = Timing(), self.descriptions.of(plugin)
-        if said:
-            timing = Timing(timeout=said.timeout or timing.timeout, interval=said.interval or timing.interval)
+        timing = Timing()
+        description = self.descriptions.of(plugin)
+        if description:
+            timing = Timing(
+                timeout=description.timeout or timing.timeout, interval=description.interval or timing.interval
+            )
         return PluginProvider(plugin=plugin, runner=self.runner, zone_of=lookup.zone_of, timing=timing)
 
     @override
     def providers(self) -> Iterable[ProviderInfo]:
         for name, plugin in sorted(self.plugins.items()):
-            said = self.descriptions.of(plugin)
-            summary = said.summary if said and said.summary else str(plugin.path)
+            description = self.descriptions.of(plugin)
+            summary = description.summary if description and description.summary else str(plugin.path)
             yield ProviderInfo(name=name, tier=Tier.OWN, source=self.name, summary=summary)
 
 
 class Descriptions:
-    """Asks in the background, so that nobody waits for a plugin that has nothing to say."""
+    """Caches the descriptions of DNS plugins. Fetches them in the background, so that a slow plugin delays nothing."""
 
     def __init__(self, runner: PluginRunner) -> None:
         self._runner = runner
@@ -402,8 +414,8 @@ class Descriptions:
 
     def of(self, plugin: Plugin) -> Description | None:
         """Return a plugin's description; None if it has not answered yet, or can't."""
-        asked, description = self._known.get(plugin.name, (None, None))
-        return description if asked == plugin else None
+        described_plugin, description = self._known.get(plugin.name, (None, None))
+        return description if described_plugin == plugin else None
 
     def go_by(self, config: Config) -> None:
         """Use the plugins of this configuration from now on."""
@@ -411,15 +423,15 @@ class Descriptions:
         self._changed.ring()
 
     async def run(self) -> None:
-        """Ask new and changed plugins, for as long as the node runs; again those that could not be started, or hung."""
-        again = inf
+        """Describe new and changed plugins while the node runs. Retries plugins that hung or could not be started."""
+        retry_delay = inf
         while True:
-            with trio.move_on_after(again):
+            with trio.move_on_after(retry_delay):
                 await self._changed.wait()
             self._known = {plugin.name: self._known[plugin.name] for plugin in self._plugins if self._is_known(plugin)}
-            new = [plugin for plugin in self._plugins if not self._is_known(plugin)]
-            await together(self._ask, new, at_once=_AT_ONCE)
-            again = inf if all(map(self._is_known, self._plugins)) else _AGAIN
+            undescribed = [plugin for plugin in self._plugins if not self._is_known(plugin)]
+            await together(self._ask, undescribed, at_once=_AT_ONCE)
+            retry_delay = inf if all(map(self._is_known, self._plugins)) else _AGAIN
 
     def _is_known(self, plugin: Plugin) -> bool:
         return plugin.name in self._known and self._known[plugin.name][0] == plugin

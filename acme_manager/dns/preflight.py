@@ -1,4 +1,4 @@
-"""What can be known about the records of an order before it is placed: by looking, or by a trial that writes one."""
+"""Checks the DNS records of an order before it is placed: with lookups, or with a test that writes a record."""
 
 from __future__ import annotations
 
@@ -36,39 +36,43 @@ async def look_at_records(
 ) -> list[Finding]:
     """Find out where each name's record belongs, and whether the provider manages that zone."""
 
-    async def one(identifier: Identifier) -> list[tuple[str, Finding]]:
+    async def check_identifier(identifier: Identifier) -> list[tuple[str, Finding]]:
         try:
             return [(identifier.base, finding) for finding in await _place(dns, solver, identifier, account)]
         except DnsFailed as error:
             return [(identifier.base, Finding(check=CHALLENGE_TYPE, ok=None, detail=str(error)))]
 
     bases = {identifier.base: identifier for identifier in identifiers}  # a wildcard uses the same record as its base
-    found = await together(one, list(bases.values()), at_once=_AT_ONCE)
-    return merged(finding for findings in found for finding in findings)
+    results = await together(check_identifier, list(bases.values()), at_once=_AT_ONCE)
+    return merged(finding for findings in results for finding in findings)
 
 
 async def _place(dns: DnsSolvers, solver: DnsSolver, identifier: Identifier, account: str) -> list[Finding]:
-    """Return what is found about the first place where the record can be written, else about the first.
+    """Return the findings for the first target at which the record can be written, or else for the first target.
 
-    Several providers may serve its zone; each gets a finding of its own.
+    Several providers may serve the target's zone, and each gets its own finding.
     """
     name = record_name(identifier, account)
-    places = await solver.places(name)
-    found = [await _look_at_place(dns, solver, name, place) for place in places]
-    chosen = next((several for several in found if several[0].ok is not False), found[0])
-    return [*chosen, *await _hidden_address(dns, identifier.base)] if places[0] == name else chosen
+    targets = await solver.places(name)
+    results = [await _look_at_place(dns, solver, name, target) for target in targets]
+    chosen = next((findings for findings in results if findings[0].ok is not False), results[0])
+    if targets[0] == name:
+        return [*chosen, *await _hidden_address(dns, identifier.base)]
+    return chosen
 
 
 async def _hidden_address(dns: DnsSolvers, name: str) -> list[Finding]:
-    """Warn of a record below a name that has its addresses from a wildcard.
+    """Warn if a name gets its addresses from a wildcard, which the challenge record would disable.
 
-    With that record, the name exists, and no wildcard applies to it any more (RFC 4592 section 2.2.2).
+    With a record below it, the name exists, and no wildcard applies to it any more (RFC 4592 section 2.2.2).
     """
-    around = (name, f"_.{name}", f"_.{name.partition('.')[2]}")
-    for kind in (A, AAAA):
+    probe_names = (name, f"_.{name}", f"_.{name.partition('.')[2]}")
+    for record_type in (A, AAAA):
         with suppress(DnsFailed):
-            own, below, beside = [set((await dns.lookup.records(one, kind)).data) for one in around]
-            if own and own == below == beside:
+            addresses, child_addresses, sibling_addresses = [
+                set((await dns.lookup.records(probe_name, record_type)).data) for probe_name in probe_names
+            ]
+            if addresses and addresses == child_addresses == sibling_addresses:
                 detail = (
                     "the name gets its address from a wildcard DNS record, which stops applying while the "
                     "_acme-challenge record exists"
@@ -83,15 +87,15 @@ async def _hidden_address(dns: DnsSolvers, name: str) -> list[Finding]:
 
 async def _look_at_place(dns: DnsSolvers, solver: DnsSolver, name: str, target: str) -> list[Finding]:
     try:
-        choices = solver.choices(target)
+        bindings = solver.choices(target)
     except DnsFailed as error:
         return [_unusable(error)]
-    found = [await _look_at_provider(dns, solver, choice, name, target) for choice in choices]
-    if len(choices) == 1:
-        return found
+    findings = [await _look_at_provider(dns, solver, binding, name, target) for binding in bindings]
+    if len(bindings) == 1:
+        return findings
     return [
-        replace(one, detail=f"with the DNS credentials '{by.credentials}', {one.detail}")
-        for by, one in zip(choices, found, strict=True)
+        replace(finding, detail=f"with the DNS credentials '{binding.credentials}', {finding.detail}")
+        for binding, finding in zip(bindings, findings, strict=True)
     ]
 
 
@@ -107,42 +111,44 @@ async def _look_at_provider(dns: DnsSolvers, solver: DnsSolver, choice: Choice, 
     except DnsFailed as error:
         return _unusable(error)
     zone = await dns.lookup.zone_of(target)
-    if missing := missing_domain(target, zone):
+    missing = missing_domain(target, zone)
+    if missing:
         remedy = "check the spelling, and whether the domain has expired; a new domain may not have been published yet"
         return Finding(
             check=CHALLENGE_TYPE, ok=False, detail=f"the domain {missing} does not exist in DNS", remedy=remedy
         )
-    where = f"the _acme-challenge record belongs {f'at {target} (CNAME), ' if target != name else ''}in zone {zone}"
+    cname_note = f"at {target} (CNAME), " if target != name else ""
+    location = f"the _acme-challenge record belongs {cname_note}in zone {zone}"
     if not isinstance(provider, KnowsItsZones):
-        detail = f"{where}; the DNS provider's write access is not tested until the order is placed"
+        detail = f"{location}; the DNS provider's write access is not tested until the order is placed"
         return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail)
     try:
-        own = await provider.own_zone(target)
+        hosted_zone = await provider.own_zone(target)
     except DnsFailed as error:
         if error.cause != "zone":
             return _unusable(error)
         remedy = remedy_for_unhosted_zone(name, zone)
-        return Finding(check=CHALLENGE_TYPE, ok=False, detail=f"{where}, but {error}", remedy=remedy)
-    if own != zone:
-        detail = f"{where}, but the DNS provider would write to its zone {own}, which the CA may not see"
-        return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail, remedy=remedy_for_views(own, zone))
+        return Finding(check=CHALLENGE_TYPE, ok=False, detail=f"{location}, but {error}", remedy=remedy)
+    if hosted_zone != zone:
+        detail = f"{location}, but the DNS provider would write to its zone {hosted_zone}, which the CA may not see"
+        return Finding(check=CHALLENGE_TYPE, ok=None, detail=detail, remedy=remedy_for_views(hosted_zone, zone))
     return Finding(
-        check=CHALLENGE_TYPE, ok=True, detail=f"{where}, which the DNS provider hosts (write access was not tested)"
+        check=CHALLENGE_TYPE, ok=True, detail=f"{location}, which the DNS provider hosts (write access was not tested)"
     )
 
 
 async def look_at_grants(
     lookup: Lookup, identifiers: Collection[Identifier], issuer: IssuerFacts, at: datetime
 ) -> list[Finding]:
-    """Return whether each name has the record of dns-persist-01 for our account, and the one to create if not."""
+    """Check that each name has the dns-persist-01 record for our account. A finding shows the record to create."""
 
-    async def one(identifier: Identifier) -> tuple[str, Finding]:
+    async def check_identifier(identifier: Identifier) -> tuple[str, Finding]:
         grant = PersistRecord(issuers=issuer.caa_identities, account=issuer.account, wildcard=identifier.wildcard)
         try:
-            there = await is_granted(lookup, identifier, grant, at)
+            exists = await is_granted(lookup, identifier, grant, at)
         except DnsFailed as error:
             return str(identifier), Finding(check=PERSIST_TYPE, ok=None, detail=str(error))
-        if there:
+        if exists:
             return str(identifier), Finding(
                 check=PERSIST_TYPE, ok=True, detail="a TXT record authorizes the issuer's ACME account"
             )
@@ -155,18 +161,18 @@ async def look_at_grants(
             record=record,
         )
 
-    return merged(await together(one, identifiers, at_once=_AT_ONCE))
+    return merged(await together(check_identifier, identifiers, at_once=_AT_ONCE))
 
 
 Say = Callable[[str], None]
-_PATIENCE = 10.0  # seconds for a removed record to disappear
+_PATIENCE = 10.0  # for a removed record to disappear
 _PAUSE = 0.5
 _SHOWS = "shows the record"
 
 
 @attrs.define(eq=False)
 class _Steps(DnsObserver):
-    """Tells each step with the elapsed time. Observes the solver, and reports a server when its answer changes."""
+    """Prints each step of a DNS test with the elapsed time, and each server's result whenever the result changes."""
 
     say: Say
     began: float = attrs.field(factory=trio.current_time)
@@ -176,7 +182,7 @@ class _Steps(DnsObserver):
         self.say(f"{trio.current_time() - self.began:7.2f} s  {step}")
 
     def outcome(self) -> str:
-        """Return why a CA would be asked by then."""
+        """Return the reason why an order would now ask the CA to validate."""
         if not self.shown:
             return "propagation is not checked, as configured"
         if set(self.shown.values()) == {_SHOWS}:
@@ -185,15 +191,15 @@ class _Steps(DnsObserver):
 
     @override
     def written(self, record: TxtRecord) -> None:
-        by = f", using the credentials '{record.credentials}'" if record.credentials else ""
-        self.tell(f"written by {record.provider}{by}: {record.name} TXT {record.value}")
+        credentials_note = f", using the credentials '{record.credentials}'" if record.credentials else ""
+        self.tell(f"written by {record.provider}{credentials_note}: {record.name} TXT {record.value}")
 
     @override
     def seen(self, _name: str, server: Server, answer: ServerAnswer) -> None:
-        words = _SHOWS if answer.complete else answer.words
-        if answer is not UNSEEN and self.shown.get(server) != words:
-            self.shown[server] = words
-            self.tell(f"{server} {words}")
+        status = _SHOWS if answer.complete else answer.words
+        if answer is not UNSEEN and self.shown.get(server) != status:
+            self.shown[server] = status
+            self.tell(f"{server} {status}")
 
 
 async def try_record(solvers: DnsSolvers, provider: str, domain: str, say: Say, owner: str = "") -> None:
@@ -201,39 +207,40 @@ async def try_record(solvers: DnsSolvers, provider: str, domain: str, say: Say, 
 
     `provider` is as in `dns_challenge`. Raises InvalidRequest, ConfigInvalid, DnsFailed.
     """
-    steps = _Steps(say)
+    progress = _Steps(say)
     token = secrets.token_urlsafe(16)
     challenge = Challenge(parse_identifier(domain), "dns-01", token, f"{token}.{secrets.token_urlsafe(32)}")
     solver = solvers.solver(provider, owner)
-    solver.observer = steps
-    traces = await solver.plan([challenge])
-    name, value = traces[0]["name"], traces[0]["value"]
+    solver.observer = progress
+    records = await solver.plan([challenge])
+    name = records[0]["name"]
+    value = records[0]["value"]
     zone = await solvers.lookup.zone_of(name)
-    where = f" in the zone {zone}" if zone else ", but the domain does not exist in DNS"
-    steps.tell(f"the record for {domain} belongs at {name}{where}")
-    async with solver.presented(traces):
-        steps.tell(steps.outcome())
-    steps.tell("removed")
-    rules = solvers.lookup.rules(name)
-    if rules.wait or not (rules.ask_authoritative or rules.ask_resolvers):
+    location = f" in the zone {zone}" if zone else ", but the domain does not exist in DNS"
+    progress.tell(f"the record for {domain} belongs at {name}{location}")
+    async with solver.presented(records):
+        progress.tell(progress.outcome())
+    progress.tell("removed")
+    settings = solvers.lookup.rules(name)
+    if settings.wait or not (settings.ask_authoritative or settings.ask_resolvers):
         return  # no server is queried, as configured
-    until = trio.current_time() + _PATIENCE
-    after = await _look(solvers, name, value)
-    while any(answer.complete for _, answer in after) and trio.current_time() < until:
+    deadline = trio.current_time() + _PATIENCE
+    results = await _look(solvers, name, value)
+    while any(result.complete for _, result in results) and trio.current_time() < deadline:
         await trio.sleep(_PAUSE)
-        after = await _look(solvers, name, value)
-    for server, answer in after:
-        words = "still shows the record: it may be slow to update" if answer.complete else answer.words
-        steps.tell(f"{server} {words}")
+        results = await _look(solvers, name, value)
+    for server, result in results:
+        status = "still shows the record: it may be slow to update" if result.complete else result.words
+        progress.tell(f"{server} {status}")
 
 
 async def _look(solvers: DnsSolvers, name: str, value: str) -> list[tuple[Server, ServerAnswer]]:
-    """Return what each server that is queried for a name shows."""
+    """Query the servers that are checked for a name, and return each server with its result."""
     lookup = solvers.lookup
     recurse = not lookup.rules(name).ask_authoritative
     servers = lookup.resolvers(name) if recurse else await lookup.authoritative(name)
 
-    async def one(server: Server) -> tuple[Server, ServerAnswer]:
+    async def query_server(server: Server) -> tuple[Server, ServerAnswer]:
         return server, await solvers.propagation.look(name, server, [value], recurse=recurse)
 
-    return await together(one, servers)
+    return await together(query_server, servers)

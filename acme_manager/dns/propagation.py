@@ -1,4 +1,4 @@
-"""Waits until a record is visible to the world."""
+"""Waits until TXT records have propagated to the name servers that a CA will query."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ from acme_manager.errors import DnsFailed
 from acme_manager.util.backoff import Pauses
 from acme_manager.util.concurrency import together
 
-_FIRST_PAUSE, _GROWTH = 0.05, 1.6  # short at first, because most servers show a record immediately
+# Polling starts fast, because most servers return a new record immediately.
+_FIRST_PAUSE = 0.05
+_GROWTH = 1.6
 _COMPLAINTS = 5
-_SILENCE = 5.0  # seconds that silent servers are waited for once all others show the record
+_SILENCE = 5.0  # once all other servers return the record
 _STUCK = (
     "Name servers with and without the record have the same SOA serial, so secondaries do not transfer the zone: "
     "make the primary increase the serial. "
@@ -31,21 +33,23 @@ _log = structlog.get_logger(__name__)
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """How long a provider's servers may take to show a record, and the longest pause between checks, in seconds."""
+    """A provider's propagation timeout, and the maximum interval between checks, in seconds."""
 
     timeout: float = 60.0
     interval: float = 2.0
 
 
 def explain(answers: Mapping[tuple[str, Server], ServerAnswer], timeout: float, why: str = "") -> DnsFailed:
-    """Return the error for what was not visible in time: the servers concerned, and what each returned instead."""
-    missing = sorted((server, name, one.words) for (name, server), one in answers.items() if not one.complete)
+    """Return the error for records that did not propagate in time, with each failing server and its response."""
+    missing = sorted((server, name, result.words) for (name, server), result in answers.items() if not result.complete)
     if not missing:
         return DnsFailed(
             f"the zone's name servers could not be found within {timeout:g} s; check the zone's NS records and this "
             "server's DNS resolvers"
         )
-    parts = [f"{server} does not return the TXT record of {name}: it {words}" for server, name, words in missing]
+    parts = [
+        f"{server} does not return the TXT record of {name}: it {description}" for server, name, description in missing
+    ]
     if len(parts) > _COMPLAINTS:
         parts[_COMPLAINTS:] = [f"and {len(parts) - _COMPLAINTS} more"]
     remedy = f"{why}If propagation is just slow, increase dns_zones.ZONE.timeout (seconds) in the server's config.yml"
@@ -56,32 +60,39 @@ def explain(answers: Mapping[tuple[str, Server], ServerAnswer], timeout: float, 
 
 
 class Visibility(msgspec.Struct, frozen=True, kw_only=True):
-    """What name servers show in the end."""
+    """The final state of an order's records on the name servers."""
 
-    replaced: frozenset[tuple[str, str]] = frozenset()  # names and values that had to make room for others
-    ttls: Mapping[str, int] = {}  # name to the seconds for which a resolver remembers its values; unknown if missing
+    replaced: frozenset[tuple[str, str]] = frozenset()  # names and values that other values have displaced
+    ttls: Mapping[str, int] = {}  # by name: seconds for which resolvers cache its values; unknown if missing
 
 
 def replaced(
     late: Collection[str], answers: Mapping[tuple[str, Server], ServerAnswer], records: Mapping[str, Awaited]
 ) -> frozenset[tuple[str, str]]:
-    """Return the names and values that others of the same records have replaced.
+    """Return the names and values that other values of the same order have displaced.
 
-    Some providers keep one value of a name, or even of a domain. Empty if that does not explain everything that is
-    `late`, or if nothing else is left.
+    Some providers keep only one value per name, or even per domain. The result is empty if displacement does not
+    explain every timed-out name, or if no value would remain.
     """
-    ours = {value for one in records.values() for value in one.values}
-    found = set[tuple[str, str]]()
+    own_values = {value for record in records.values() for value in record.values}
+    displaced = set[tuple[str, str]]()
     for name in late:
-        said = [answer for (at, _), answer in answers.items() if at == name and not (answer.silent or answer.cached)]
-        if not said or any(answer.complete or ours.isdisjoint(answer.values) for answer in said):
+        conclusive = [
+            result
+            for (queried_name, _), result in answers.items()
+            if queried_name == name and not (result.silent or result.cached)
+        ]
+        if not conclusive or any(result.complete or own_values.isdisjoint(result.values) for result in conclusive):
             return frozenset()
-        found |= {(name, value) for value in records[name].values if any(value not in one.values for one in said)}
-    return frozenset(found) if len(found) < sum(len(one.values) for one in records.values()) else frozenset()
+        for value in records[name].values:
+            if any(value not in result.values for result in conclusive):
+                displaced.add((name, value))
+    value_count = sum(len(record.values) for record in records.values())
+    return frozenset(displaced) if len(displaced) < value_count else frozenset()
 
 
 OnAnswer = Callable[[str, Server, ServerAnswer], None]
-"""Called with what a server returned for a name, at every check. It must neither block nor raise."""
+"""Called with a server's result for a name, at every check. Must neither block nor raise."""
 
 
 class Awaited(msgspec.Struct, frozen=True):
@@ -92,7 +103,7 @@ class Awaited(msgspec.Struct, frozen=True):
 
 
 class Propagation:
-    """Queries TXT records until all required servers return them. Which these are depends on the zone (`dns_zones`)."""
+    """Queries TXT records until all required servers return them. `dns_zones` selects the servers for a zone."""
 
     def __init__(self, lookup: Lookup) -> None:
         self._lookup = lookup
@@ -100,67 +111,77 @@ class Propagation:
     async def wait(self, records: Mapping[str, Awaited], on_answer: OnAnswer) -> Visibility:
         """Return once every server returns all values of all names. Raises DnsFailed after the longest timeout.
 
-        If some of the values have replaced others by then, it returns which.
+        If some of the values have displaced others by then, the result lists the displaced values.
 
-        A server that says nothing is not waited for if another one shows the record, and the memory of a cache is no
-        reason to fail: only the CA can tell. A configured wait replaces the checks. Resolvers are checked last, so that
-        they do not cache that a record is missing.
+        A silent server is not waited for if another server returns the record. A cached response is no reason to fail,
+        because only the CA can tell whether it matters. A configured wait replaces the checks. Resolvers are checked
+        last, so that they do not cache the absence of a record.
         """
-        answers: dict[tuple[str, Server], ServerAnswer] = {}
-        late: dict[str, float] = {}
+        results: dict[tuple[str, Server], ServerAnswer] = {}
+        timed_out: dict[str, float] = {}
 
-        def note(name: str, server: Server, answer: ServerAnswer) -> None:
-            answers[name, server] = answer
-            on_answer(name, server, answer)
+        def record_result(name: str, server: Server, result: ServerAnswer) -> None:
+            results[name, server] = result
+            on_answer(name, server, result)
 
-        async def one(name: str) -> None:
+        async def wait_for_name(name: str) -> None:
             timing = self._timing(name, records[name].timing)
             with trio.move_on_after(timing.timeout) as scope:
-                await self._watch(name, records[name].values, timing.interval, note)
+                await self._watch(name, records[name].values, timing.interval, record_result)
             if scope.cancelled_caught:
                 self._lookup.forget(name)
-                found = [answer for (at, _), answer in answers.items() if at == name]
-                if any(answer.denies for answer in found) or all(answer.silent for answer in found):
-                    late[name] = timing.timeout
+                name_results = [result for (queried_name, _), result in results.items() if queried_name == name]
+                if any(result.denies for result in name_results) or all(result.silent for result in name_results):
+                    timed_out[name] = timing.timeout
 
-        await together(one, list(records), at_once=max(1, len(records)))
-        gone = replaced(late, answers, records)
-        if late and not gone:
-            raise explain(answers, max(late.values()), await self._why(next(iter(late)), answers))
-        unsure = {f"{at} {one.words}": None for (_, at), one in answers.items() if not (one.complete or one.denies)}
-        if unsure:
+        await together(wait_for_name, list(records), at_once=max(1, len(records)))
+        displaced = replaced(timed_out, results, records)
+        if timed_out and not displaced:
+            timeout = max(timed_out.values())
+            advice = await self._why(next(iter(timed_out)), results)
+            raise explain(results, timeout, advice)
+        unconfirmed = {
+            f"{server} {result.words}": None
+            for (_, server), result in results.items()
+            if not (result.complete or result.denies)
+        }
+        if unconfirmed:
             _log.warning(
                 "some name servers did not confirm the TXT record; asking the CA to validate anyway. No action is "
                 "needed unless the validation fails",
-                servers=list(unsure),
+                servers=list(unconfirmed),
             )
         ttls = dict[str, int]()
-        for (name, _), answer in answers.items():
-            if answer.values:
-                ttls[name] = max(answer.ttl, ttls.get(name, 0))
-        return Visibility(replaced=gone, ttls=ttls)
+        for (name, _), result in results.items():
+            if result.values:
+                ttls[name] = max(result.ttl, ttls.get(name, 0))
+        return Visibility(replaced=displaced, ttls=ttls)
 
     async def _why(self, name: str, answers: Mapping[tuple[str, Server], ServerAnswer]) -> str:
-        """Return why some servers will never have a record that others show, if it is known; else an empty string."""
-        found: dict[bool, set[str]] = {True: set(), False: set()}
-        for (at, server), one in answers.items():
-            if at == name and (one.complete or one.denies):
+        """Return advice if servers with and without the record have the same SOA serial. Empty otherwise."""
+        serials_by_has_record: dict[bool, set[str]] = {True: set(), False: set()}
+        for (queried_name, server), result in answers.items():
+            if queried_name == name and (result.complete or result.denies):
                 with suppress(NoReply):
-                    found[one.complete] |= serials(await self._lookup.queries.ask(server, name, SOA, recurse=False))
-        return _STUCK if found[True] & found[False] else ""
+                    serials_by_has_record[result.complete] |= serials(
+                        await self._lookup.queries.ask(server, name, SOA, recurse=False)
+                    )
+        return _STUCK if serials_by_has_record[True] & serials_by_has_record[False] else ""
 
     async def denied(self, record: TxtRecord) -> bool:
-        """Return whether every server of a record's zone answers, and none has it. Raises DnsFailed."""
+        """Return whether every server of a record's zone responds, and none has the record. Raises DnsFailed."""
 
-        async def look(server: Server) -> ServerAnswer:
+        async def query_server(server: Server) -> ServerAnswer:
             return await self.look(record.name, server, [record.value], recurse=False)
 
-        return all(answer.denies for answer in await together(look, await self._lookup.authoritative(record.name)))
+        servers = await self._lookup.authoritative(record.name)
+        results = await together(query_server, servers)
+        return all(result.denies for result in results)
 
     def _timing(self, name: str, provider: Timing) -> Timing:
         rules = self._lookup.rules(name)
-        limit = rules.wait + 1 if rules.wait else rules.timeout or provider.timeout
-        return Timing(timeout=limit, interval=min(rules.interval or provider.interval, limit / 2))
+        timeout = rules.wait + 1 if rules.wait else (rules.timeout or provider.timeout)
+        return Timing(timeout=timeout, interval=min(rules.interval or provider.interval, timeout / 2))
 
     async def _watch(self, name: str, values: Collection[str], interval: float, note: OnAnswer) -> None:
         rules = self._lookup.rules(name)
@@ -172,7 +193,7 @@ class Propagation:
             await self._watch_all(name, servers, values, interval, note, recurse=False)
         if rules.ask_resolvers:
             if not rules.ask_authoritative:
-                await trio.sleep(interval)  # a resolver that is asked too early remembers that nothing was there
+                await trio.sleep(interval)  # a resolver that is queried too early caches the record's absence
             await self._watch_all(name, self._lookup.resolvers(name), values, interval, note, recurse=True)
 
     async def _watch_all(
@@ -185,27 +206,31 @@ class Propagation:
         *,
         recurse: bool,
     ) -> None:
-        latest = dict.fromkeys(servers, UNSEEN)
+        latest_results = dict.fromkeys(servers, UNSEEN)
         for server in servers:
             note(name, server, UNSEEN)
 
-        async def watch(server: Server) -> None:
-            for pause in Pauses(_FIRST_PAUSE, interval, _GROWTH):
-                latest[server] = answer = await self.look(name, server, values, recurse=recurse)
-                seen = latest.values()
-                silence = any(one.complete for one in seen) and not any(one.denies for one in seen)
-                # Then go on without the servers that don't show the record.
-                enough.deadline = min(enough.deadline, trio.current_time() + _SILENCE) if silence else inf
-                note(name, server, answer)
-                if answer.complete:
+        async def poll_server(server: Server) -> None:
+            for delay in Pauses(_FIRST_PAUSE, interval, _GROWTH):
+                result = await self.look(name, server, values, recurse=recurse)
+                latest_results[server] = result
+                is_confirmed = any(other.complete for other in latest_results.values())
+                is_denied = any(other.denies for other in latest_results.values())
+                if is_confirmed and not is_denied:
+                    # After a grace period, continue without the servers that give no clear result.
+                    grace_scope.deadline = min(grace_scope.deadline, trio.current_time() + _SILENCE)
+                else:
+                    grace_scope.deadline = inf
+                note(name, server, result)
+                if result.complete:
                     return
-                await trio.sleep(pause)
+                await trio.sleep(delay)
 
-        with trio.CancelScope() as enough:
-            await together(watch, servers)
+        with trio.CancelScope() as grace_scope:
+            await together(poll_server, servers)
 
     async def look(self, name: str, server: Server, values: Collection[str], *, recurse: bool) -> ServerAnswer:
-        """Ask a server once whether a name has those values."""
+        """Query a server once, and return whether the name has the given TXT values."""
         try:
             return see(await self._lookup.queries.ask(server, name, TXT, recurse=recurse), values)
         except NoReply as error:

@@ -1,7 +1,7 @@
-"""DNS providers and their sources. Each source has some of the names that `dns_challenge` accepts.
+"""Defines DNS providers and their sources. Each source supplies some of the names that `dns_challenge` accepts.
 
-To add a source, write a class that inherits from Source and add it to `sources_of` (dns/registry.py), which defines the
-order in which sources are searched. A source that runs programs creates `PluginProvider`s (dns/plugin.py).
+To add a source, write a subclass of DnsProviderSource and add it to `create_provider_sources` (dns/registry.py), which
+defines the search order. A source that runs programs creates `PluginDnsProvider`s (dns/plugin.py).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _QUOTED = "is in quotes, which Docker's --env-file and Kubernetes keep as part o
 
 
 def quoted(names: Iterable[str], environ: Mapping[str, str]) -> Iterator[Complaint]:
-    """Yield those of the variables whose quotes somebody may have taken for those of a shell."""
+    """Yield an error for each variable whose value is in quotes, which a shell would have removed."""
     for name in names:
         value = environ.get(name, "").strip()
         if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
@@ -38,22 +38,21 @@ def quoted(names: Iterable[str], environ: Mapping[str, str]) -> Iterator[Complai
 
 def which_instead(name: str, known: Iterable[str], provider: str) -> str:
     """Return the end of an error about a variable that a provider does not know."""
-    near = difflib.get_close_matches(name, list(known), n=1)
-    return (
-        f"; did you mean {near[0]}?"
-        if near
-        else (f"; 'acme-manager-server -dns.show {provider}' lists the valid variables")
-    )
+    matches = difflib.get_close_matches(name, list(known), n=1)
+    if matches:
+        return f"; did you mean {matches[0]}?"
+    return f"; 'acme-manager-server -dns.show {provider}' lists the valid variables"
 
 
 class ProviderVariables:
-    """Reads one provider's variables and collects what is wrong with them. Messages never contain secret values.
+    """Reads one provider's variables and collects validation errors. Messages never contain secret values.
 
-    Of several prefixes, the first with a value applies; a variable takes precedence over its `_FILE` form.
+    Of several prefixes, the first with a value applies. A variable takes precedence over its `_FILE` form.
     """
 
     def __init__(self, environ: Mapping[str, str], *prefixes: str) -> None:
-        self._environ, self._prefixes = environ, prefixes
+        self._environ = environ
+        self._prefixes = prefixes
         self.complaints: list[Complaint] = []
 
     def variable(self, key: str) -> str:
@@ -73,9 +72,9 @@ class ProviderVariables:
         return value or default
 
     def needed(self, key: str, what: str) -> str:
-        """Return a string that must be set; `what` says what it should be."""
+        """Return a string that must be set. `description` describes the expected value, for the error message."""
         value = self.text(key)
-        if not value and self.variable(key) not in {complaint.where for complaint in self.complaints}:
+        if not value and self.variable(key) not in {error.where for error in self.complaints}:
             self.complain(key, f"is not set in the server's environment or .env file; it must be {what}")
         return value
 
@@ -92,14 +91,14 @@ class ProviderVariables:
         return value
 
     def timing(self, default: Timing, prefix: str = "") -> Timing:
-        """Return how long the provider's servers may take to show a record."""
+        """Return the provider's propagation timeout and polling interval."""
         return Timing(
             timeout=self.seconds(f"{prefix}PROPAGATION_TIMEOUT", default.timeout),
             interval=self.seconds(f"{prefix}POLLING_INTERVAL", default.interval),
         )
 
     def whole(self, key: str, default: int, most: int) -> int:
-        """Return a whole number from 0 to `most`."""
+        """Return an integer from 0 to `maximum`."""
         text = self.text(key)
         if not text:
             return default
@@ -109,7 +108,7 @@ class ProviderVariables:
         return int(text)
 
     def file(self, name: str, path: str) -> str:
-        """Return the content of the file that a variable specifies; empty, with a complaint, if it can't be read."""
+        """Return the content of the file that a variable specifies. If unreadable, add an error and return nothing."""
         try:
             return read_value(path)
         except ValueError as error:
@@ -117,18 +116,18 @@ class ProviderVariables:
             return ""
 
     def complain(self, key: str, message: str) -> None:
-        """Note what is wrong with a variable."""
+        """Add a validation error for a variable. If the value is in quotes, the error reports that instead."""
         name = self.variable(key)
         self.complaints.append(next(quoted([name], self._environ), Complaint(name, message)))
 
     def check(self, source: str) -> None:
-        """Raise ConfigInvalid with every complaint, if there are any."""
+        """Raise ConfigInvalid with all collected errors, if there are any."""
         if self.complaints:
             raise ConfigInvalid(source, self.complaints)
 
 
-# What their errors mean, by their words. Only these tell a limit from a refusal: Route 53 says "too fast" with status
-# 400, Google and Huawei do so with 403.
+# Errors of providers are classified by their text. Only the text distinguishes a rate limit from a rejection: Route 53
+# reports rate limits with status 400, and Google and Huawei with 403.
 
 _TOO_FAST = re.compile(
     r"throttl"  # AWS: Throttling; Alibaba: Throttling.User; Cloudflare: consider throttling your request speed
@@ -165,28 +164,28 @@ _CAUSES = (  # the first that matches applies
 
 
 def is_too_fast(error: str) -> bool:
-    """Return whether a provider wants fewer requests, so that the same one succeeds later."""
+    """Return whether a provider's error reports a rate limit, so that the same request can succeed later."""
     return _TOO_FAST.search(error) is not None
 
 
 def is_there(error: str) -> bool:
-    """Return whether a provider refuses a record since it seems to have it. DNS shows whether that is so."""
+    """Return whether a provider's error says that the record already exists. The propagation check verifies that."""
     return re.search(_THERE, error, re.IGNORECASE) is not None
 
 
 def cause_of(error: str) -> str:
-    """Return the cause of a library's error as in DnsFailed; empty if its words don't tell."""
+    """Return the DnsFailed cause for the text of a library's error. Empty if the text matches no pattern."""
     if is_too_fast(error):
         return "unavailable"
-    return next((cause for cause, words in _CAUSES if re.search(words, error, re.IGNORECASE)), "")
+    return next((cause for cause, pattern in _CAUSES if re.search(pattern, error, re.IGNORECASE)), "")
 
 
 class PatientProvider(DnsProvider, Protocol):
-    """A DnsProvider that knows how long its servers take to show a change."""
+    """A DnsProvider that knows how long its changes take to propagate."""
 
     @property
     def timing(self) -> Timing:
-        """How long to wait, and how often to check."""
+        """The propagation timeout and the polling interval."""
 
 
 @runtime_checkable
@@ -203,46 +202,51 @@ class Tier(enum.StrEnum):
     VERIFIED = "verified"  # tested against a real server
     RECORDED = "recorded"  # tested against a mock server that responds as documented
     MAPPED = "mapped"  # supported by a library, which gets its variables; not tested by us
-    OWN = "own"  # a plugin in the configuration; its author knows
+    OWN = "own"  # a plugin in the configuration, which its author tests
 
 
 _GENERAL = re.compile(r".*_(?:CA_BUNDLE|REGION|TTL|TIMEOUT|INTERVAL)")
 
 
 def lets_in(variable: str) -> bool:
-    """Return whether a provider's variable may be one for access, and no setting that others share."""
+    """Return whether a provider's variable may be a credential, rather than a general setting that others share."""
     return not _GENERAL.fullmatch(variable)
 
 
 class ProviderInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """One provider in a list for users. `source` is the name of its source, `summary` a few words."""
+    """One provider in a list for users. `source` is the name of its source, and `summary` is a short description."""
 
     name: str
     tier: Tier
     source: str
     summary: str
-    variables: tuple[str, ...] = ()  # that it reads, without the `_FILE` forms
+    variables: tuple[str, ...] = ()  # without the `_FILE` forms
     same_as: str = ""  # the main name, if this is an alias
     extra: str = ""  # the extra of acme-manager that must be installed first
 
     @property
     def own(self) -> tuple[str, ...]:
-        """Its variables without those that it shares with other providers."""
+        """The provider's variables, without the proxy and CA variables that all providers share."""
         return tuple(name for name in self.variables if name not in WEB)
 
     def found_in(self, environ: Mapping[str, str]) -> list[str]:
-        """Return which of its own are set, maybe as files; none if it has another name, or is not installed."""
-        names = set() if self.same_as or self.extra else {form for name in self.own for form in (name, f"{name}_FILE")}
+        """Return the provider's specific variables that are set, also in `_FILE` form.
+
+        The result is empty for an alias, and for a provider that is not installed.
+        """
+        names: set[str] = set()
+        if not (self.same_as or self.extra):
+            names = {form for name in self.own for form in (name, f"{name}_FILE")}
         return sorted(name for name, value in environ.items() if value and name in names)
 
     @property
     def times(self) -> tuple[str, ...]:
-        """Those of its own that nearly every provider has: they set times, and few people need them."""
+        """The provider's timing variables, which nearly every provider has and few users need."""
         return tuple(name for name in self.own if name.endswith(COMMON))
 
 
 class Source(Protocol):
-    """Some providers, by their names in `dns_challenge`. Keeps no resources open."""
+    """A set of providers, by their names in `dns_challenge`. A source keeps no resources open."""
 
     @property
     def name(self) -> str:
@@ -258,9 +262,12 @@ class Source(Protocol):
         """Return all providers of this source, sorted."""
 
     def at(self, _config: Config) -> Source:
-        """Return this source for another configuration; the same one if it reads none."""
+        """Return this source for another configuration. A source that reads no configuration returns itself."""
         return self
 
     def remedy(self, _name: str) -> str:
-        """Return what would add that name to this source, such as an extra to install; empty if nothing would."""
+        """Return how to add a provider name to this source, such as an extra to install.
+
+        Empty if that is impossible.
+        """
         return ""

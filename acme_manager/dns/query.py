@@ -29,16 +29,16 @@ from acme_manager.errors import DnsFailed
 from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.concurrency import Turn
 
-_PAYLOAD = 1232  # bytes that pass every link without fragmentation
-# The shares of `patience` for each try, and whether it goes over TCP: servers that limit their rate drop packets.
+_PAYLOAD = 1232  # passes every link without fragmentation
+# Each attempt's share of the timeout, and whether it uses TCP: servers with rate limits drop UDP packets.
 _TRIES = ((0.2, False), (0.4, False), (0.4, True))
 _LARGEST = 65535
-_MEMORY = 300.0  # seconds for which it is known that an address family works
+_MEMORY = 300.0  # how long an address family is assumed to work
 _MEMORIES = 4096
-_MUTE = 60.0  # seconds for which a server that said nothing useful is queried last
+_MUTE = 60.0  # how long a server without a useful response is queried last
 _LEAST_PATIENCE = 1.0
-HURRY = 4  # the share of the time for a query that is enough to see whether a server is there
-_SOCKETS = 100  # concurrent queries
+HURRY = 4  # a quarter of the query timeout is enough to see whether a server is up
+_SOCKETS = 100
 _BLOCKED = (  # many networks let only the resolvers query external servers
     "if a firewall lets this server query only its own resolvers, set ACME_MANAGER_DNS_PROPAGATIONDISABLEANS=true "
     "and ACME_MANAGER_DNS_PROPAGATIONRNS=true in the server's .env file"
@@ -86,16 +86,16 @@ def _is_response(message: Message, query: Message) -> bool:
 async def ask(
     server: Server, name: str, kind: RdataType, *, patience: float, recurse: bool = False, validated: bool = True
 ) -> Message:
-    """Send one query, and repeat it if it gets lost. `patience` is for all attempts, in seconds. Raises NoReply.
+    """Send a query, and repeat it if it gets lost. `timeout` covers all attempts. Raises NoDnsResponse.
 
     The socket is connected, so that a closed port is noticed immediately.
     """
     tcp = False
     try:
-        question = _make_query(name, kind, recurse=recurse, validated=validated)
+        query = _make_query(name, kind, recurse=recurse, validated=validated)
         for share, tcp in _TRIES:
             with trio.move_on_after(patience * share):
-                return await _exchange(server, question, tcp=tcp)
+                return await _exchange(server, query, tcp=tcp)
     except OSError as error:
         if not tcp:
             raise NoReply(f"can't be reached: {error.strerror or error}") from error
@@ -107,7 +107,7 @@ async def ask(
 
 
 async def has_route(server: Server) -> bool:
-    """Return whether this host has a way to a server's network, as far as it knows itself. Sends nothing."""
+    """Return whether this host has a route to a server's network. Sends no packets."""
     try:
         with trio.socket.socket(dns.inet.af_for_address(server.address), socket.SOCK_DGRAM) as udp:
             await udp.connect((server.address, server.port))
@@ -121,15 +121,16 @@ async def _exchange(server: Server, question: Message, *, tcp: bool) -> Message:
         with trio.socket.socket(dns.inet.af_for_address(server.address), socket.SOCK_DGRAM) as udp:
             await udp.connect((server.address, server.port))
             await udp.send(question.to_wire())
-            while (answer := _read(await udp.recv(_LARGEST), question)) is None:
-                pass
-        if not answer.flags & dns.flags.TC:
-            return answer
+            response = None
+            while response is None:
+                response = _read(await udp.recv(_LARGEST), question)
+        if not response.flags & dns.flags.TC:
+            return response
     return await dns.asyncquery.tcp(question, server.address, port=server.port)
 
 
 def _read(octets: bytes, question: Message) -> Message | None:
-    """Return the response, or None for a packet that isn't one: anybody can send us packets."""
+    """Parse a packet as the response to a query. Return None for any other packet, which anyone could send."""
     try:
         message = dns.message.from_wire(octets)
     except (dns.exception.DNSException, ValueError):
@@ -138,31 +139,31 @@ def _read(octets: bytes, question: Message) -> Message | None:
 
 
 class RefusedName(DnsFailed):
-    """Servers have replied, but only with errors, which may be about this name alone."""
+    """The servers have responded, but only with errors, which may concern only the queried name."""
 
 
 class Queries:
-    """Queries to several servers, one after the other: who has said nothing useful a moment ago comes last.
+    """Queries several servers in turn. Servers that recently gave no useful response are tried last.
 
-    There is one per process: it knows which servers are silent, and limits the sockets.
+    There is one client per process, which remembers the failed servers and limits the number of sockets.
     """
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout  # seconds for all servers together
-        self._mute = ExpiringCache[bool](_MUTE, _MEMORIES)  # by server
-        self._reached = ExpiringCache[bool](_MEMORY, 2)  # whether name servers answer, by the family of their addresses
+        self._mute = ExpiringCache[bool](_MUTE, _MEMORIES)
+        self._reached = ExpiringCache[bool](_MEMORY, 2)  # "IPv4" and "IPv6"
         self._sockets = trio.CapacityLimiter(_SOCKETS)
 
     async def ask(
         self, server: Server, name: str, kind: RdataType, *, recurse: bool, among: int = 1, validated: bool = True
     ) -> Message:
-        """Send one query to one of `among` servers, which share the configured timeout. Raises NoReply."""
-        patience = max(self._timeout / among, min(_LEAST_PATIENCE, self._timeout))
+        """Query one of `server_count` servers, which share the configured timeout. Raises NoDnsResponse."""
+        timeout = max(self._timeout / among, min(_LEAST_PATIENCE, self._timeout))
         async with Turn(self._sockets):
-            return await ask(server, name, kind, patience=patience, recurse=recurse, validated=validated)
+            return await ask(server, name, kind, patience=timeout, recurse=recurse, validated=validated)
 
     async def reaches(self, server: Server) -> bool:
-        """Return whether name servers can be reached at such an address: a host may have a route that leads nowhere."""
+        """Return whether name servers can be reached in this server's address family. A route may lead nowhere."""
         family = _family(server)
         if self._reached.get(family):
             return True
@@ -176,37 +177,43 @@ class Queries:
     async def first_usable(
         self, servers: Sequence[Server], name: str, kind: RdataType, *, recurse: bool = False, zone: str | None = None
     ) -> Message:
-        """Query one server after the other; `zone` is what they should serve. Raises DnsFailed with what each said."""
-        said: list[str] = []
-        replied, cause = False, ""
+        """Query the servers in turn, and return the first usable response. `zone` is the zone they should serve.
+
+        Raises DnsFailed with the result of each server.
+        """
+        failures: list[str] = []
+        has_response = False
+        cause = ""
         for server in self.by_silence(servers):
             try:
-                answer = await self.ask(server, name, kind, recurse=recurse, among=len(servers))
+                response = await self.ask(server, name, kind, recurse=recurse, among=len(servers))
             except NoReply as error:
                 self._mute.put(str(server), True)
                 self._reached.forget(_family(server))
-                said.append(f"{server} {error}")
+                failures.append(f"{server} {error}")
                 continue
-            lost = zone is not None and silence(answer) and referral(answer, name, zone) is None
-            if usable(answer) and not lost:
-                return answer
+            is_lame = zone is not None and silence(response) and referral(response, name, zone) is None
+            if usable(response) and not is_lame:
+                return response
             self._mute.put(str(server), True)
-            replied, words = True, silence(answer)
-            if recurse and answer.rcode() == SERVFAIL and await self._is_bogus(server, name, kind, len(servers)):
-                words, cause = bogus(answer), "dnssec"
-            said.append(f"{server} {words}")
-        what = f"the {type_text(kind)} record of {name or 'the root'} can't be looked up: {'; '.join(said)}"
-        if not recurse and not replied:
-            what = f"{what}; {_BLOCKED}"
-        failure = RefusedName if replied and not cause else DnsFailed
-        raise failure(what, server=str(servers[0]), cause=cause)
+            has_response = True
+            description = silence(response)
+            if recurse and response.rcode() == SERVFAIL and await self._is_bogus(server, name, kind, len(servers)):
+                description = bogus(response)
+                cause = "dnssec"
+            failures.append(f"{server} {description}")
+        message = f"the {type_text(kind)} record of {name or 'the root'} can't be looked up: {'; '.join(failures)}"
+        if not recurse and not has_response:
+            message = f"{message}; {_BLOCKED}"
+        error_class = RefusedName if has_response and not cause else DnsFailed
+        raise error_class(message, server=str(servers[0]), cause=cause)
 
     def by_silence(self, servers: Sequence[Server]) -> Sequence[Server]:
         """Return the servers in the order in which to query them."""
-        return sorted(servers, key=lambda one: self._mute.get(str(one)) or False)
+        return sorted(servers, key=lambda server: self._mute.get(str(server)) or False)
 
     async def _is_bogus(self, server: Server, name: str, kind: RdataType, among: int) -> bool:
-        """Return whether a resolver that has failed does answer without DNSSEC validation."""
+        """Return whether a resolver that has failed answers when DNSSEC validation is disabled."""
         try:
             return usable(await self.ask(server, name, kind, recurse=True, among=among, validated=False))
         except NoReply:

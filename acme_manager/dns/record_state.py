@@ -20,8 +20,8 @@ from acme_manager.util.concurrency import Bell, KeyedLocks
 
 _log = structlog.get_logger(__name__)
 
-_MOST_VALUES = 80  # of a name at once in BIND, which refuses more than 100: others may write there, too
-_LONGEST_MEMORY = 60.0  # seconds for which resolvers of CAs remember a record, whatever its TTL
+_MOST_VALUES = 80  # BIND rejects more than 100, and others may write there too
+_LONGEST_MEMORY = 60.0  # CAs' resolvers cache a record no longer, whatever its TTL
 
 
 class RecordHolds(Counter[TxtRecord]):
@@ -33,88 +33,92 @@ class RecordHolds(Counter[TxtRecord]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.changing = KeyedLocks().hold  # the exclusive right to change a record, until the block ends
+        self.changing = KeyedLocks().hold  # grants the exclusive right to change a record during a block
 
     def take(self, record: TxtRecord) -> None:
-        """Become a holder, so that nobody else removes the record."""
+        """Count one more holder of a record, so that no other order removes the record."""
         self[record] += 1
 
     def drop(self, record: TxtRecord) -> None:
-        """Stop being a holder."""
+        """Count one holder less for a record."""
         self[record] -= 1
         if not self[record]:
             del self[record]
 
     def needs(self, name: str) -> bool:
-        """Return whether anyone still needs any record of a name."""
+        """Return whether any record of a name still has a holder."""
         return any(record.name == name for record in self)
 
 
 def choice_of(record: TxtRecord) -> Choice:
-    """Return what has written a record, and also removes it."""
+    """Return the provider and the credentials that write and remove a record."""
     return Choice(record.provider, record.credentials)
 
 
 class Turns:
-    """Turns at names whose provider keeps few values there: acme-dns two, many services for dynamic addresses one.
+    """Shares the limited number of TXT values per name among all orders.
 
-    Shared by all orders. Such a name is used by one of them at a time, with as many values as it has room for. BIND has
-    room for more, but not for a whole fleet, whose CNAME records may lead to one name.
+    Some providers store few values per name: acme-dns two, and many dynamic DNS services one. Such a name is used by
+    one order at a time, with as many values as fit. BIND allows more, but not enough for a whole fleet, whose CNAME
+    records may lead to one name.
     """
 
     def __init__(self) -> None:
-        self.keeps: dict[Choice, int] = {}  # how many values of a name, for providers of which that is known
+        self.keeps: dict[Choice, int] = {}  # per name, where the limit is known
         self._locks = KeyedLocks()
-        self._free = WeakValueDictionary[str, trio.Semaphore]()  # places at names in BIND
+        self._free = WeakValueDictionary[str, trio.Semaphore]()  # by name, for RFC 2136
         self._ttls: dict[str, float] = {}  # of names that a CA may be looking up
-        self._remembered: dict[str, float] = {}  # name to when CAs have forgotten its last values
+        self._remembered: dict[str, float] = {}  # by name: when its last values expire from CAs' caches
 
     @asynccontextmanager
     async def taken(self, records: Sequence[TxtRecord]) -> AsyncIterator[list[TxtRecord]]:
-        """Wait until no other order uses these names, and yield the records that have room beside each other."""
-        room = self._room(records)
-        values: dict[str, dict[str, None]] = {}
-        for one in records:
-            values.setdefault(one.name, {})[one.value] = None
-        large = dict.fromkeys((one.name for one in records if one.provider in PREFIXES), _MOST_VALUES)
-        first = {name: list(wanted)[: (large | room).get(name)] for name, wanted in values.items()}
+        """Wait until the names of the records have free slots, and yield the records that fit at the same time."""
+        exclusive_limits = self._room(records)
+        values_by_name: dict[str, dict[str, None]] = {}
+        for record in records:
+            values_by_name.setdefault(record.name, {})[record.value] = None
+        shared_limits = dict.fromkeys((record.name for record in records if record.provider in PREFIXES), _MOST_VALUES)
+        limits = shared_limits | exclusive_limits
+        batch_values = {name: list(name_values)[: limits.get(name)] for name, name_values in values_by_name.items()}
         async with AsyncExitStack() as stack:
-            for name in sorted(large | room):  # always in the same order, to prevent deadlocks
-                if name in room:
+            for name in sorted(limits):  # always in the same order, to prevent deadlocks
+                if name in exclusive_limits:
                     await stack.enter_async_context(self._locks.hold(name))
                     continue
-                free = self._free.setdefault(name, trio.Semaphore(_MOST_VALUES))
-                async with self._locks.hold(name):  # else two could wait for places that the other has
-                    for _ in first[name]:
-                        await stack.enter_async_context(free)
+                semaphore = self._free.setdefault(name, trio.Semaphore(_MOST_VALUES))
+                async with self._locks.hold(name):  # otherwise two orders could wait for each other's slots
+                    for _ in batch_values[name]:
+                        await stack.enter_async_context(semaphore)
             try:
-                yield [one for one in records if one.value in first[one.name]]
+                yield [record for record in records if record.value in batch_values[record.name]]
             finally:
                 now = trio.current_time()
                 self._remembered = {name: end for name, end in self._remembered.items() if end > now}
-                self._remembered |= {name: now + self._ttls.pop(name) for name in values if name in self._ttls}
+                self._remembered |= {name: now + self._ttls.pop(name) for name in values_by_name if name in self._ttls}
 
     def _room(self, records: Collection[TxtRecord]) -> dict[str, int]:
-        found: dict[str, int] = {}
-        for one in records:
-            if most := self.keeps.get(choice_of(one)):
-                found[one.name] = min(most, found.get(one.name, most))
-        return found
+        limits: dict[str, int] = {}
+        for record in records:
+            limit = self.keeps.get(choice_of(record))
+            if limit:
+                limits[record.name] = min(limit, limits.get(record.name, limit))
+        return limits
 
     async def visible(self, written: Collection[TxtRecord], visibility: Visibility) -> None:
-        """Learn from what became visible, and wait until no CA remembers what these names had before."""
+        """Infer the providers' limits from displaced values, and wait until CAs no longer cache the earlier values."""
         for name in {name for name, _ in visibility.replaced}:
-            here = [one for one in written if one.name == name]
-            if kept := {one.value for one in here if (name, one.value) not in visibility.replaced}:
-                self.keeps |= dict.fromkeys(map(choice_of, here), len(kept))
+            name_records = [record for record in written if record.name == name]
+            stored_values = {record.value for record in name_records if (name, record.value) not in visibility.replaced}
+            if stored_values:
+                self.keeps |= dict.fromkeys(map(choice_of, name_records), len(stored_values))
                 _log.info(
                     "validating names in batches, because the DNS provider stores only a few TXT values per name",
                     name=name,
-                    values=len(kept),
+                    values=len(stored_values),
                 )
         for name in self._room(written):
             self._ttls[name] = min(_LONGEST_MEMORY, visibility.ttls.get(name, _LONGEST_MEMORY))
-        await trio.sleep_until(max((self._remembered.get(one.name, 0.0) for one in written), default=0.0))
+        await trio.sleep_until(max((self._remembered.get(record.name, 0.0) for record in written), default=0.0))
 
 
 @attrs.frozen(eq=False)
@@ -124,5 +128,5 @@ class RecordState:
     holds: RecordHolds = attrs.field(factory=RecordHolds)
     turns: Turns = attrs.field(factory=Turns)
     paces: dict[Choice, DnsPace] = attrs.field(factory=dict)
-    left: dict[TxtRecord, None] = attrs.field(factory=dict)  # not removed; services/orders/open_orders.py retries
-    left_more: Bell = attrs.field(factory=Bell)  # rings when `left` has records to remove
+    left: dict[TxtRecord, None] = attrs.field(factory=dict)  # services/orders/open_orders.py retries the removal
+    left_more: Bell = attrs.field(factory=Bell)  # notified when there are leftover records to remove

@@ -1,8 +1,8 @@
-"""All DNS providers, and which of them a name in `dns_challenge` refers to.
+"""Lists all DNS providers, and resolves a name in `dns_challenge` to a provider.
 
-Those that are not built in are ordinary plugins that ship with us (plugins/), run by our own interpreter, with lego's
-variables: our own, acme.sh's, and those of two optional libraries. A plugin gets only its own variables from the
-environment and `.env`, each of which can also be a file specified by NAME_FILE.
+Providers that are not built in are bundled plugins (plugins/), which run in our own interpreter and use lego's
+variables: our own providers, acme.sh's, and those of two optional libraries. A plugin gets only its own variables from
+the environment and `.env`. Each variable can also be a file, specified by NAME_FILE.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from acme_manager.plugin_runner import PluginRunner
 _log = structlog.get_logger(__name__)
 
 
-_MOST_LISTED = 12  # names in an error
+_MOST_LISTED = 12  # in an error message
 
 
 def sources_of(runner: PluginRunner, descriptions: Descriptions | None = None) -> Sequence[Source]:
-    """Return every source, in search order: what administrators set up themselves comes first.
+    """Return every source in search order, starting with the plugins that administrators have configured.
 
-    `descriptions` are those that a node gets from its plugins.
+    `descriptions` caches the descriptions that a node gets from its plugins.
     """
     libraries = (AcmeShSource(runner), LegoSource(runner), LexiconSource(runner))
     plugins = PluginSource(runner, descriptions or Descriptions(runner))
@@ -53,10 +53,10 @@ def sources_of(runner: PluginRunner, descriptions: Descriptions | None = None) -
 
 @attrs.frozen
 class Registry:
-    """Looks up a name in one source after the other. Logs which one has it, the first time and at every change."""
+    """Searches the sources for a provider name. Logs the matching source the first time, and whenever it changes."""
 
     sources: Sequence[Source] = (BuiltIn(),)
-    _said: dict[str, str] = attrs.field(factory=dict, eq=False)  # name to source
+    _said: dict[str, str] = attrs.field(factory=dict, eq=False)  # by provider name
 
     def at(self, config: Config) -> Registry:
         """Return the registry for another configuration."""
@@ -68,40 +68,42 @@ class Registry:
         if self._said.get(name) != source.name:
             self._said[name] = source.name
             _log.info("DNS provider found", provider=name, source=source.name)
-            for one in self.doubts(name, environ):
+            for warning in self.doubts(name, environ):
                 _log.warning(
                     "a variable of the DNS provider may be wrong; check it in the server's environment or .env file",
-                    variable=one.where,
-                    reason=one.message,
+                    variable=warning.where,
+                    reason=warning.message,
                 )
         return provider
 
     def doubts(self, name: str, environ: Mapping[str, str]) -> Iterator[Complaint]:
-        """Yield variables that a provider accepts, but that look wrong."""
+        """Yield warnings about variables that a provider accepts, but that are probably wrong."""
         yield from misspelt(name, environ)
-        if name in PREFIXES and (gss := wants_gss(environ)) and find_spec("lego_bridge") is None:
+        gss_variable = wants_gss(environ) if name in PREFIXES else ""
+        if gss_variable and find_spec("lego_bridge") is None:
             yield Complaint(
-                gss,
+                gss_variable,
                 f"is ignored because the optional DNS library lego is not installed, so DNS updates are not signed "
                 f"with GSS-TSIG (Kerberos). To install lego: {how_to_add('lego')}",
             )
-        sources = [source for source in self.sources if not isinstance(source, PluginSource)]  # these get none
-        found = [one for source in sources for one in source.providers() if one.name == name]
-        yield from quoted(sorted({variable for one in found for variable in one.variables}), environ)
+        # Configured plugins get no variables from the environment.
+        sources = [source for source in self.sources if not isinstance(source, PluginSource)]
+        matches = [info for source in sources for info in source.providers() if info.name == name]
+        yield from quoted(sorted({variable for info in matches for variable in info.variables}), environ)
 
     def check(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider:
-        """Do what `provider` does, for a provider that is not going to be used."""
+        """Set up a provider like `create_provider`, but without logging, because the provider will not be used."""
         return self._find(name, environ, lookup)[1]
 
     def providers(self) -> Iterator[ProviderInfo]:
         """Yield every provider, from the first source that has it without an extra to install, in source order."""
-        seen: dict[str, ProviderInfo] = {}
+        info_by_name: dict[str, ProviderInfo] = {}
         for source in self.sources:
             for info in source.providers():
-                known = seen.setdefault(info.name, info)
-                if known.extra and not info.extra:
-                    seen[info.name] = info
-        yield from seen.values()
+                previous = info_by_name.setdefault(info.name, info)
+                if previous.extra and not info.extra:
+                    info_by_name[info.name] = info
+        yield from info_by_name.values()
 
     def _find(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> tuple[Source, PatientProvider]:
         for source in self.sources:
@@ -111,20 +113,20 @@ class Registry:
         raise self.missing(name)
 
     def missing(self, name: str) -> InvalidRequest:
-        """Return the error for a name that does not exist, at least not for whoever asked for it."""
+        """Return the error for a provider name that does not exist, or that the caller may not see."""
         return InvalidRequest(f"DNS provider '{name}' does not exist; {self._advice(name)}", "dns_challenge")
 
     def _advice(self, name: str) -> str:
         remedies = list(filter(None, (source.remedy(name) for source in self.sources)))
         if remedies:
             return "; or ".join(remedies)
-        known = [info.name for info in self.providers() if info.name != name]
-        near = difflib.get_close_matches(name, known, n=1)
-        if near:
-            return f"did you mean '{near[0]}'?"
-        if len(known) > _MOST_LISTED:
-            return f"the DNS providers page and 'acme-manager-server -dns.list' list all {len(known)} providers"
-        return f"available providers: {', '.join(sorted(known))}"
+        names = [info.name for info in self.providers() if info.name != name]
+        matches = difflib.get_close_matches(name, names, n=1)
+        if matches:
+            return f"did you mean '{matches[0]}'?"
+        if len(names) > _MOST_LISTED:
+            return f"the DNS providers page and 'acme-manager-server -dns.list' list all {len(names)} providers"
+        return f"available providers: {', '.join(sorted(names))}"
 
 
 BUILT_IN = Registry()
@@ -132,7 +134,7 @@ BUILT_IN = Registry()
 
 
 def reference(one: ProviderInfo) -> str:
-    """Return where the variables of a provider are explained: a file, or an address."""
+    """Return the path or the URL of the documentation of a provider's variables."""
     name = one.same_as or one.name
     if one.tier is not Tier.MAPPED or one.source not in {"lego", "lexicon"}:
         return str(manual("reference/dns-providers.md"))

@@ -39,38 +39,42 @@ UNSEEN = ServerAnswer(complete=False, words="has not responded yet", silent=True
 
 
 def see(message: Message, wanted: Collection[str]) -> ServerAnswer:
-    """Return whether a response to a TXT query has all of the wanted values, and what it has instead."""
-    if said := silence(message):
-        return ServerAnswer(complete=False, words=said, silent=True)
-    found = list(_of_type(message.answer, TXT))
-    shown = [value for rrset in found for value in txt_values(rrset)]
-    values, ttl = frozenset(shown), max((rrset.ttl for rrset in found), default=0)
-    needed = set(wanted)
-    there = needed & values
-    if there == needed:
+    """Return whether a response to a TXT query has all expected values, and otherwise what it has instead."""
+    inconclusive_reason = silence(message)
+    if inconclusive_reason:
+        return ServerAnswer(complete=False, words=inconclusive_reason, silent=True)
+    rrsets = list(_of_type(message.answer, TXT))
+    returned_values = [value for rrset in rrsets for value in txt_values(rrset)]
+    values = frozenset(returned_values)
+    ttl = max((rrset.ttl for rrset in rrsets), default=0)
+    expected = set(wanted)
+    present = expected & values
+    if present == expected:
         return ServerAnswer(complete=True, words="returns the record", values=values, ttl=ttl)
-    lack = f"returns {len(there)} of {len(needed)} values" if there else _lack(message, shown)
+    description = f"returns {len(present)} of {len(expected)} values" if present else _lack(message, returned_values)
     if message.flags & AA:
-        return ServerAnswer(complete=False, words=lack, values=values, ttl=ttl)
-    whose = "possibly from its cache" if message.flags & RD else _INTERCEPTED
-    return ServerAnswer(complete=False, words=f"{lack}, {whose}", cached=True)
+        return ServerAnswer(complete=False, words=description, values=values, ttl=ttl)
+    cache_note = "possibly from its cache" if message.flags & RD else _INTERCEPTED
+    return ServerAnswer(complete=False, words=f"{description}, {cache_note}", cached=True)
 
 
 def silence(message: Message) -> str:
-    """Return words for a response that says nothing about the name, empty for any other."""
+    """Describe why a response is inconclusive (an error code or a referral). Empty if it answers the query."""
     if not usable(message):
         return refusal(message)
-    refers = not message.answer and any(_of_type(message.authority, NS)) and not any(_of_type(message.authority, SOA))
-    return "refers to other servers, as it does not serve the zone" if refers and not message.flags & AA else ""
+    is_referral = (
+        not message.answer and any(_of_type(message.authority, NS)) and not any(_of_type(message.authority, SOA))
+    )
+    return "refers to other servers, as it does not serve the zone" if is_referral and not message.flags & AA else ""
 
 
 def unfit(message: Message) -> str:
-    """Return why a response is not that of a server of the name's zone, in such words; empty if it is."""
+    """Describe why a response is not from an authoritative server of the name's zone. Empty if it is."""
     return silence(message) or ("" if message.flags & AA else f"responds, {_INTERCEPTED}")
 
 
 def _lack(message: Message, shown: Sequence[str]) -> str:
-    """Describe a usable response without the wanted values."""
+    """Describe a conclusive response that has none of the expected values."""
     if message.rcode() != Rcode.NOERROR:
         return refusal(message)
     if not shown:
@@ -88,14 +92,14 @@ def refusal(message: Message) -> str:
 
 
 def bogus(message: Message) -> str:
-    """Describe the refusal of a resolver that would answer without DNSSEC validation, in such words."""
+    """Describe the SERVFAIL of a resolver that answers when DNSSEC validation is disabled."""
     return f"rejects the DNSSEC signatures (SERVFAIL, but it answers with validation disabled){_reasons(message)}"
 
 
 def _reasons(message: Message) -> str:
-    """Return the extended errors in a response (RFC 8914), to follow other words; empty if there are none."""
-    found = [one for one in message.options if isinstance(one, EDEOption)]
-    texts = (f"{one.code.name.replace('_', ' ').lower()} (extended error {int(one.code)})" for one in found)
+    """Format the extended errors of a response (RFC 8914) as a suffix for a message. Empty if there are none."""
+    errors = [option for option in message.options if isinstance(option, EDEOption)]
+    texts = (f"{error.code.name.replace('_', ' ').lower()} (extended error {int(error.code)})" for error in errors)
     return "".join(f": {text}" for text in texts)
 
 
@@ -116,8 +120,8 @@ def zone_of(message: Message, name: str) -> str | None:
     """Return the zone of a name if the response has the zone's SOA record, as an answer or as proof of a denial."""
     if alias_of(message, name) is not None:
         return None  # the SOA record belongs to the zone of the alias's target
-    found = [plain(rrset.name) for rrset in _of_type([*message.answer, *message.authority], SOA)]
-    return max((zone for zone in found if within(name, zone)), key=len, default=None)
+    zones = [plain(rrset.name) for rrset in _of_type([*message.answer, *message.authority], SOA)]
+    return max((zone for zone in zones if within(name, zone)), key=len, default=None)
 
 
 def referral(message: Message, name: str, zone: str) -> str | None:
@@ -149,14 +153,16 @@ def serials(message: Message) -> set[str]:
 
 
 def txt_values(data: Iterable[Rdata]) -> Iterator[str]:
-    """Return the values of those records that are TXT records."""
+    """Return the values of the TXT records among `records`."""
     return (
-        b"".join(one.strings).decode("utf-8", "replace") for one in data if isinstance(one, dns.rdtypes.ANY.TXT.TXT)
+        b"".join(record.strings).decode("utf-8", "replace")
+        for record in data
+        if isinstance(record, dns.rdtypes.ANY.TXT.TXT)
     )
 
 
 def plain(name: Name) -> str:
-    """Return our spelling of a name; the root is empty."""
+    """Return a name in lower case, without the final dot. The root is an empty string."""
     return name.to_text(omit_final_dot=True).rstrip(".").lower()
 
 

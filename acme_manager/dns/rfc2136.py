@@ -39,13 +39,13 @@ from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.sockets import exactly
 
 ALGORITHMS = (HMAC_SHA1, HMAC_SHA224, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512)
-_FUDGE = 300  # seconds by which clocks may differ
+_FUDGE = 300  # the allowed difference between clocks
 T = TypeVar("T")
 PREFIXES = {"rfc2136": ("RFC2136_", "DNSUPDATE_"), "dnsupdate": ("DNSUPDATE_", "RFC2136_")}
 _ZONE_MEMORY = 300.0
-# After these, the server may have another zone for clients with our key.
+# After these response codes, the server may have another zone for clients with our key.
 _PERHAPS_ANOTHER_ZONE = frozenset({REFUSED, NOTAUTH, NOTZONE})
-_CAUSES = {  # of a refusal, as in DnsFailed
+_CAUSES = {  # causes as in DnsFailed
     REFUSED: "credentials",
     NOTAUTH: "zone",
     NOTZONE: "zone",
@@ -70,7 +70,7 @@ class Rfc2136Settings:
 
 
 def read_settings(environ: Mapping[str, str], name: str = "rfc2136") -> Rfc2136Settings:
-    """Read the settings. Raises ConfigInvalid with everything that is wrong."""
+    """Read the settings from environment variables. Raises ConfigInvalid with all validation errors."""
     variables = ProviderVariables(environ, *PREFIXES[name])
     nameserver = variables.needed("NAMESERVER", "the address of the primary name server: host or host:port")
     host, port = _host_and_port(variables, nameserver) if nameserver else ("", 53)
@@ -97,7 +97,7 @@ def _host_and_port(variables: ProviderVariables, text: str) -> tuple[str, int]:
 class Rfc2136:
     """The DnsProvider for servers that accept dynamic updates: BIND, Knot, PowerDNS, Windows and others.
 
-    `zone_at` may already know a name's zone on our server, which saves a query. `streams` are those of all providers.
+    `get_cached_zone` may already know a name's zone on the server, which saves a query. All providers share `tcp_pool`.
     """
 
     def __init__(
@@ -106,11 +106,13 @@ class Rfc2136:
         zone_at: Callable[[str, Server], str | None] = lambda _name, _server: None,
         streams: KeptStreams | None = None,
     ) -> None:
-        self._settings, self._zone_at, self._streams = settings, zone_at, streams or KeptStreams()
-        self._zones = ExpiringCache[str](_ZONE_MEMORY, 4096)  # by name
+        self._settings = settings
+        self._zone_at = zone_at
+        self._streams = streams or KeptStreams()
+        self._zones = ExpiringCache[str](_ZONE_MEMORY, 4096)
         self._at = Server(settings.host, settings.port)
         self._server = str(self._at)
-        self.timing = settings.timing  # how long to wait for the zone's servers to show a change
+        self.timing = settings.timing
 
     async def put_txt(self, name: str, value: str) -> None:
         """Add a value and keep the others: a wildcard and its base domain share a name. Raises DnsFailed."""
@@ -121,19 +123,19 @@ class Rfc2136:
         await self._change(name, value, add=False)
 
     async def own_zone(self, name: str) -> str:
-        """Return the server's zone that a name is in. Raises DnsFailed, also if the server does not accept our key.
+        """Return the server's zone that contains a name. Raises DnsFailed, also if the server rejects the key.
 
-        This is all that can be found out without writing: only an update shows what the key may change in the zone.
+        Nothing more can be checked without writing: only an update shows what the key may change in the zone.
         """
         return await self._talk(lambda stream: self._zone_of(stream, name))
 
     async def alias(self, name: str) -> dns.message.Message:
-        """Return the server's answer to a query for a name's CNAME record. Raises DnsFailed."""
+        """Return the server's response to a query for a name's CNAME record. Raises DnsFailed."""
         query = dns.message.make_query(name, CNAME, flags=dns.flags.Flag(0))
         return await self._talk(lambda stream: self._exchange(stream, query))
 
     async def _talk(self, talk: Talk[T]) -> T:
-        """Talk to the server over one connection, with a time limit. Any error is raised as DnsFailed."""
+        """Run an exchange with the server over one connection, with a timeout. Any error is raised as DnsFailed."""
         try:
             with trio.fail_after(self._settings.timeout):
                 return await self._streams.use((self._settings.host, self._settings.port), talk)
@@ -142,45 +144,47 @@ class Rfc2136:
         except (OSError, trio.BrokenResourceError) as error:
             raise self._failed(f"can't be reached: {reason(error)}", "unavailable") from error
         except dns.exception.DNSException as error:
-            passes = isinstance(error, (dns.exception.FormError, dns.tsig.PeerBadTime, dns.tsig.BadTime))
-            raise self._failed(self._explain(error), "" if passes else "credentials") from error
+            is_transient = isinstance(error, (dns.exception.FormError, dns.tsig.PeerBadTime, dns.tsig.BadTime))
+            raise self._failed(self._explain(error), "" if is_transient else "credentials") from error
 
     async def _change(self, name: str, value: str, *, add: bool) -> None:
         ttl = self._settings.ttl if add else None
-        known = self._zones.get(name)
-        found = None if known else self._zone_at(name, self._at)
+        confirmed_zone = self._zones.get(name)
+        guessed_zone = None if confirmed_zone else self._zone_at(name, self._at)
 
-        async def update(stream: trio.SocketStream) -> tuple[str, dns.message.Message]:
-            zone = known or found or await self._zone_of(stream, name)
+        async def send_update(stream: trio.SocketStream) -> tuple[str, dns.message.Message]:
+            zone = confirmed_zone or guessed_zone or await self._zone_of(stream, name)
             reply = await self._send(stream, write_update(zone, name, value, ttl))
-            if found and reply.rcode() in _PERHAPS_ANOTHER_ZONE:
+            if guessed_zone and reply.rcode() in _PERHAPS_ANOTHER_ZONE:
                 zone = await self._zone_of(stream, name)
                 reply = await self._send(stream, write_update(zone, name, value, ttl))
             return zone, reply
 
-        zone, reply = await self._talk(update)
+        zone, reply = await self._talk(send_update)
         if reply.rcode() != NOERROR:
             self._zones.forget(name)
             raise self._failed(self._refusal(reply, name, zone), _CAUSES.get(reply.rcode(), ""))
         self._zones.put(name, zone)
 
     async def _zone_of(self, stream: trio.SocketStream, name: str) -> str:
-        """Ask the server, which knows best, for the zone that a name is in; signed, as the key may select the view."""
+        """Query the server for the zone that contains a name. The query is signed, as the key may select the view."""
         for candidate in enclosing(name):
             query = dns.message.make_query(candidate, SOA, flags=dns.flags.Flag(0))
-            answer = await self._exchange(stream, query)
-            zone = zone_of(answer, candidate)
+            response = await self._exchange(stream, query)
+            zone = zone_of(response, candidate)
             if zone:
                 return zone
-            below = referral(answer, candidate, "")
-            if below:
-                raise self._failed(f"is not authoritative for {name}: it refers to the servers of zone {below}", "zone")
+            child_zone = referral(response, candidate, "")
+            if child_zone:
+                raise self._failed(
+                    f"is not authoritative for {name}: it refers to the servers of zone {child_zone}", "zone"
+                )
         raise self._failed(f"is not authoritative for any zone that contains {name}", "zone")
 
     async def _exchange(self, stream: trio.SocketStream, message: dns.message.Message) -> dns.message.Message:
         """Send a query, signed if there is a key, and read the response."""
         reply = await self._send(stream, message)
-        if reply.rcode() == NOTAUTH:  # to a query, PowerDNS says no more about a key
+        if reply.rcode() == NOTAUTH:  # PowerDNS's only response to a query with a bad key
             raise dns.tsig.PeerBadKey
         return reply
 
@@ -234,35 +238,37 @@ class Rfc2136:
 
     def _refusal(self, reply: dns.message.Message, name: str, zone: str) -> str:
         code = reply.rcode()
-        about = f"the TXT record of {name} in zone {zone} ({rcode_text(code)})"
+        record_text = f"the TXT record of {name} in zone {zone} ({rcode_text(code)})"
         if code in {REFUSED, NOTAUTH} and not self._settings.key:
             return (
-                f"refuses to change {about}: the update was not signed, because RFC2136_TSIG_KEY or "
+                f"refuses to change {record_text}: the update was not signed, because RFC2136_TSIG_KEY or "
                 "RFC2136_TSIG_SECRET is not set"
             )
         if code == REFUSED:
             key = self._settings.key.name.to_text(omit_final_dot=True) if self._settings.key else ""
             return (
-                f"refuses to change {about}. Allow the TSIG key '{key}' in the zone's update policy or, if you "
+                f"refuses to change {record_text}. Allow the TSIG key '{key}' in the zone's update policy or, if you "
                 f"delegate challenges to another zone, add the missing CNAME record for {name}. Other causes: the "
                 "zone is frozen ('rndc thaw'), or PowerDNS needs dnsupdate=yes"
-            )  # they say the same for all
+            )  # servers return REFUSED for all these causes
         if code in {NOTAUTH, NOTZONE}:
             return (
-                f"does not change {about}: it is not the primary server of that zone; set RFC2136_NAMESERVER to the "
-                "primary"
+                f"does not change {record_text}: it is not the primary server of that zone; set RFC2136_NAMESERVER to "
+                "the primary"
             )
         if code == SERVFAIL:
-            return f"failed to change {about}; see the name server's log (often it can't write the zone's journal)"
-        return f"did not change {about}; see the name server's log"
+            return (
+                f"failed to change {record_text}; see the name server's log (often it can't write the zone's journal)"
+            )
+        return f"did not change {record_text}; see the name server's log"
 
 
 class _Unsigned(dns.exception.DNSException):
-    """A signed query must get a signed response, except for refusals (RFC 8945 section 5.3)."""
+    """The response to a signed message is not signed, which only errors may be (RFC 8945 section 5.3)."""
 
 
 def _read(wire: bytes, key: Key | None, mac: bytes) -> dns.message.Message:
-    """Read the response to a message with that signature."""
+    """Parse a response, and verify its TSIG signature against the MAC of the request."""
     try:
         reply = dns.message.from_wire(wire, keyring=key, request_mac=mac)
     except dns.exception.FormError:
@@ -277,7 +283,8 @@ def read_key(variables: ProviderVariables) -> Key | None:
     path = variables.text("TSIG_FILE")
     if path:
         return _from_file(variables, path)
-    name, secret = variables.text("TSIG_KEY"), variables.text("TSIG_SECRET")
+    name = variables.text("TSIG_KEY")
+    secret = variables.text("TSIG_SECRET")
     if not (name and secret):
         return None
     algorithm = variables.text("TSIG_ALGORITHM", "hmac-sha1")
@@ -285,40 +292,46 @@ def read_key(variables: ProviderVariables) -> Key | None:
 
 
 def _from_file(variables: ProviderVariables, path: str) -> Key | None:
-    before = len(variables.complaints)
+    error_count = len(variables.complaints)
     content = variables.file(variables.variable("TSIG_FILE"), path)
-    if len(variables.complaints) > before:
+    if len(variables.complaints) > error_count:
         return None
-    found = _KEY.search(_COMMENT.sub(" ", content))
-    fields = {match["field"]: match["value"] for match in _FIELD.finditer(found["body"])} if found else {}
-    if found is None or "secret" not in fields:
+    key_statement = _KEY.search(_COMMENT.sub(" ", content))
+    fields = (
+        {match["field"]: match["value"] for match in _FIELD.finditer(key_statement["body"])} if key_statement else {}
+    )
+    if key_statement is None or "secret" not in fields:
         variables.complain(
             "TSIG_FILE", f"'{path}' contains no key statement of the form: key NAME {{ algorithm ...; secret ...; }};"
         )
         return None
-    where = "TSIG_FILE"
+    variable = "TSIG_FILE"
     algorithm = fields.get("algorithm", "hmac-sha1")
-    return _key(variables, (where, found["name"]), (where, fields["secret"]), (where, algorithm))
+    return _key(variables, (variable, key_statement["name"]), (variable, fields["secret"]), (variable, algorithm))
 
 
 def _key(
     variables: ProviderVariables, name: tuple[str, str], secret: tuple[str, str], algorithm: tuple[str, str]
 ) -> Key | None:
-    """Create a key. Each part comes with the variable that it was read from. Complaints never show the secret."""
-    chosen = _ALGORITHMS.get(algorithm[1].rstrip(".").lower())
-    if chosen is None:
+    """Create a TSIG key. Each argument is a pair of a variable and its value. Errors never contain the secret."""
+    name_variable, name_text = name
+    secret_variable, secret_text = secret
+    algorithm_variable, algorithm_text = algorithm
+    tsig_algorithm = _ALGORITHMS.get(algorithm_text.rstrip(".").lower())
+    if tsig_algorithm is None:
         variables.complain(
-            algorithm[0], f"'{algorithm[1]}' is not a supported TSIG algorithm; use one of {', '.join(_ALGORITHMS)}"
+            algorithm_variable,
+            f"'{algorithm_text}' is not a supported TSIG algorithm; use one of {', '.join(_ALGORITHMS)}",
         )
-    octets = from_base64(secret[1])
-    if not octets:
-        variables.complain(secret[0], "the secret is not valid base64")
+    secret_bytes = from_base64(secret_text)
+    if not secret_bytes:
+        variables.complain(secret_variable, "the secret is not valid base64")
     try:
-        key_name = dns.name.from_text(name[1].lower())
+        key_name = dns.name.from_text(name_text.lower())
     except (dns.exception.DNSException, ValueError):
-        variables.complain(name[0], f"'{name[1]}' is not a valid key name")
+        variables.complain(name_variable, f"'{name_text}' is not a valid key name")
         return None
-    return Key(key_name, octets, chosen) if chosen and octets else None
+    return Key(key_name, secret_bytes, tsig_algorithm) if tsig_algorithm and secret_bytes else None
 
 
 def write_update(zone: str, name: str, value: str, ttl: int | None) -> dns.update.UpdateMessage:

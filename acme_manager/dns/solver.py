@@ -1,4 +1,4 @@
-"""The whole of dns-01: finds where records go, writes them, waits until they are visible, and removes them."""
+"""Solves dns-01 challenges: locates the TXT records, writes them, waits for propagation, and removes them."""
 
 from __future__ import annotations
 
@@ -41,26 +41,26 @@ from acme_manager.util.concurrency import background, together
 _log = structlog.get_logger(__name__)
 
 
-REMOVAL_SECONDS = 60.0  # for all records of an order: plugins can take long, and change one record at a time
-CLEANUP_SECONDS = 10.0  # the same once it is cancelled, for example because the process stops
-_EXPLANATION_SECONDS = 5.0  # to find out more about a failure
+REMOVAL_SECONDS = 60.0  # for all records of an order: plugins can be slow, and change one at a time
+CLEANUP_SECONDS = 10.0  # once the order is cancelled, for example at shutdown
+_EXPLANATION_SECONDS = 5.0  # for the lookups that explain a failure
 
 
 class DnsObserver:
-    """Notified about the progress of an order's records. Its methods must neither block nor raise; these do nothing."""
+    """Receives the progress of an order's records. Methods must neither block nor raise; the defaults do nothing."""
 
     def written(self, record: TxtRecord) -> None:
-        """A record has been written."""
+        """Handle a record that has been written."""
 
     def seen(self, name: str, server: Server, answer: ServerAnswer) -> None:
-        """A server has been queried."""
+        """Handle the result of a query to a server."""
 
 
 class DnsSolvers:
     """Creates a solver for each order.
 
-    There is one per process: its solvers share what is known about zones, and which records are in use. `registry`,
-    `environ` and `credentials` are those of the configuration.
+    There is one factory per process. Its solvers share the cache of zones, and the state of the records in use.
+    `registry`, `environ` and `credentials` come from the configuration.
     """
 
     def __init__(
@@ -78,9 +78,11 @@ class DnsSolvers:
         self.metrics = metrics
         self.records = RecordState()
         self.secrets = secrets or Secrets()
-        self.leads = leads  # whether orders are still this node's business
+        self.leads = leads  # whether this node is still responsible for orders
         self.twins = twins
-        self._environ, self._registry, self._credentials = environ, registry, credentials or {}
+        self._environ = environ
+        self._registry = registry
+        self._credentials = credentials or {}
         self._look_by(config)
 
     @classmethod
@@ -94,7 +96,7 @@ class DnsSolvers:
         leads: Callable[[], bool] = lambda: True,
         twins: Twins = nobody,
     ) -> DnsSolvers:
-        """Create it for a configuration."""
+        """Create a factory for a configuration."""
         registry = providers.at(config)
         return cls(
             config.dns,
@@ -117,50 +119,53 @@ class DnsSolvers:
 
         Records that are in use are not affected. Raises ConfigInvalid for a provider that would stop working.
         """
-        before = self._trouble(old)
-        complaints = [one for one in self._trouble(new) if one not in before]
-        if complaints:
-            raise ConfigInvalid("config", complaints)
+        previous_errors = self._trouble(old)
+        new_errors = [error for error in self._trouble(new) if error not in previous_errors]
+        if new_errors:
+            raise ConfigInvalid("config", new_errors)
 
-        def step() -> None:
-            self._environ, self._registry = new.environ, self._registry.at(new)
+        def apply_new_config() -> None:
+            self._environ = new.environ
+            self._registry = self._registry.at(new)
             self._credentials = new.dns_credentials
             if new.dns != old.dns:
                 self._look_by(new.dns)
 
-        yield step
+        yield apply_new_config
 
     def _trouble(self, config: Config) -> list[Complaint]:
-        found: dict[Complaint, None] = {}
+        errors: dict[Complaint, None] = {}
         registry = self._registry.at(config)
-        for use in uses_of(config):
-            section, name, _ = use.path
+        for reference in uses_of(config):
+            section, name, _ = reference.path
             try:
-                registry.check(use.provider, use.environ, self.lookup)
+                registry.check(reference.provider, reference.environ, self.lookup)
             except ConfigInvalid as error:
                 if section == "issuer":
-                    found.update(dict.fromkeys(error.complaints))
-                elif use.complete:
-                    found.update({Complaint(f"{section}.{name}.env", str(one)): None for one in error.complaints})
+                    errors.update(dict.fromkeys(error.complaints))
+                elif reference.complete:
+                    errors.update(
+                        {Complaint(f"{section}.{name}.env", str(detail)): None for detail in error.complaints}
+                    )
             except Rejected as error:
-                found[Complaint(".".join(use.path), str(error))] = None
-        return list(found)
+                errors[Complaint(".".join(reference.path), str(error))] = None
+        return list(errors)
 
     def check(self, use: Use) -> PatientProvider:
-        """Set up a provider to see whether it can be. Raises what `solver` raises."""
+        """Set up a provider to validate its settings. Raises the same errors as `create_solver`."""
         provider = self._registry.check(use.provider, use.environ, self.lookup)
         self.metrics.begin(use.provider)
         return provider
 
     async def remove(self, record: TxtRecord) -> None:
-        """Try once to remove a record, whichever order wrote it, unless another one needs it. Raises DnsFailed."""
+        """Try once to remove a record of any order, unless an order in progress needs it. Raises DnsFailed."""
         writer = RecordWriter(
             self.records, self.metrics, self.chosen_provider, lambda name: self.choose(record.provider, name, "")[0], {}
         )
         await writer.remove(record, patience=0.0)
 
     async def is_gone(self, record: TxtRecord) -> bool:
-        """Return whether the servers of its zone deny a record, whatever its provider says about it."""
+        """Return whether the authoritative servers confirm that a record is absent, whatever its provider reports."""
         with trio.move_on_after(_EXPLANATION_SECONDS), suppress(DnsFailed):
             return self.lookup.rules(record.name).ask_authoritative and await self.propagation.denied(record)
         return False
@@ -176,34 +181,34 @@ class DnsSolvers:
             _log.info(
                 "request rejected: the DNS credentials are restricted to other owners", credentials=name, owner=owner
             )
-            raise self._registry.missing(name)  # owners don't learn which ones others have
-        ready = {}
+            raise self._registry.missing(name)  # don't reveal that other owners' credentials exist
+        providers = {}
         if name != AUTO and not has_sets(self._credentials, name):
-            ready[Choice(name)] = self.provider(name)
-        return DnsSolver(self, name, owner, ready)
+            providers[Choice(name)] = self.provider(name)
+        return DnsSolver(self, name, owner, providers)
 
     def persistent(self, clock: Clock) -> PersistSolver:
         """Return the solver for dns-persist-01."""
         return PersistSolver(lambda: self.lookup, clock)
 
     def providers(self) -> Iterator[ProviderInfo]:
-        """See Registry."""
+        """Return all providers of the registry."""
         return self._registry.providers()
 
     def choose(self, wanted: str, name: str, owner: str) -> Sequence[Choice]:
-        """Choose what writes the record of `name`, where its CNAME records end. Raises DnsFailed."""
+        """Select the providers that write the record at `name`, the end of a CNAME chain. Raises DnsFailed."""
         return choose(self._credentials, wanted, name, owner, self.twins)
 
     def allows(self, credentials: DnsCredentials, owner: str) -> bool:
-        """Return whether a set may be used for an owner's certificates."""
+        """Return whether a set of credentials may be used for an owner's certificates."""
         return allowed(credentials, owner, self.twins)
 
     def provider(self, name: str) -> PatientProvider:
-        """Set up a provider with the variables of the environment. Raises what `solver` raises."""
+        """Set up a provider with the variables of the environment. Raises the same errors as `create_solver`."""
         return self._registry.provider(name, self._environ, self.lookup)
 
     async def chosen_provider(self, choice: Choice) -> PatientProvider:
-        """Set up the chosen provider with its variables. Raises what `solver` raises, and DnsFailed."""
+        """Set up a provider with the variables of its credentials. Raises DnsFailed and `create_solver`'s errors."""
         if not choice.credentials:
             return self.provider(choice.provider)
         credentials = self._credentials.get(choice.credentials)
@@ -224,10 +229,12 @@ class DnsSolvers:
 
 
 class DnsSolver:
-    """The Solver port for dns-01."""
+    """The ChallengeSolver for dns-01."""
 
     def __init__(self, shared: DnsSolvers, name: str, owner: str, ready: Mapping[Choice, PatientProvider]) -> None:
-        self._shared, self._name, self._owner = shared, name, owner
+        self._shared = shared
+        self._name = name
+        self._owner = owner
         self._writer = RecordWriter(
             shared.records, shared.metrics, shared.chosen_provider, lambda name: self.choices(name)[0], ready
         )
@@ -235,138 +242,152 @@ class DnsSolver:
         self.type = CHALLENGE_TYPE  # or its variant for several accounts
 
     def check_open(self) -> None:
-        """Raise DnsFailed if the provider has said that it takes no changes for longer than an order can wait.
+        """Raise DnsFailed if the provider has announced that it accepts no changes for longer than an order can wait.
 
         With credentials that depend on the zone, this is known only once an order has been placed.
         """
-        patience = trio.current_time() + LONGEST_ORDER / 2
-        for one, pace in self._shared.records.paces.items():
-            if self._name == (one.credentials or one.provider) and (closed := pace.closed(patience)):
-                raise closed
+        deadline = trio.current_time() + LONGEST_ORDER / 2
+        for binding, rate_limiter in self._shared.records.paces.items():
+            if self._name != (binding.credentials or binding.provider):
+                continue
+            blocked_error = rate_limiter.closed(deadline)
+            if blocked_error:
+                raise blocked_error
 
     async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
         """Follow CNAME records to where the TXT records belong. Raises DnsFailed.
 
-        The first traces are one for each challenge. The others are for further providers of the same zones.
+        The result starts with one record for each challenge. The rest are for additional providers of the same zones.
         """
 
-        async def one(challenge: Challenge) -> list[Trace]:
-            name, *others = await self.places(challenge_name(challenge))
+        async def plan_challenge(challenge: Challenge) -> list[Trace]:
+            name, *fallback_names = await self.places(challenge_name(challenge))
             try:
-                choices = self.choices(name)
-            except DnsFailed:  # no credentials are for its zone
-                if not others:
+                bindings = self.choices(name)
+            except DnsFailed:  # no credentials match the name's zone
+                if not fallback_names:
                     raise
-                name = others.pop()
-                choices = self.choices(name)
+                name = fallback_names.pop()
+                bindings = self.choices(name)
             return [
                 TxtRecord(
-                    choice.provider,
+                    binding.provider,
                     name,
                     challenge_value(challenge),
-                    credentials=choice.credentials,
-                    elsewhere="".join(others) if choice == choices[0] else "",
+                    credentials=binding.credentials,
+                    elsewhere="".join(fallback_names) if binding == bindings[0] else "",
                     domain=challenge.identifier.base,
                     key_authorization=challenge.key_authorization,
                 ).trace()
-                for choice in choices
+                for binding in bindings
             ]
 
-        planned = await together(one, challenges)
-        return [*(traces[0] for traces in planned), *(trace for traces in planned for trace in traces[1:])]
+        planned = await together(plan_challenge, challenges)
+        first_records = [records[0] for records in planned]
+        additional_records = [record for records in planned for record in records[1:]]
+        return [*first_records, *additional_records]
 
     @asynccontextmanager
     async def presented(self, traces: Sequence[Trace]) -> AsyncIterator[Sequence[Trace]]:
-        """Write all records at once, wait until they are visible, and always remove them when the block ends.
+        """Write all records concurrently, wait for propagation, and always remove them when the block ends.
 
-        If the provider keeps fewer values of a name, yields the traces of those that have to wait for another turn.
+        If the provider stores too few values per name, yields the records that must wait for another batch.
 
-        What a further provider of a zone refuses is no error yet: DNS shows whether its servers matter. Nor is it one
-        if a provider says that it has the record already. Raises DnsFailed on entry. The removal takes at most
-        REMOVAL_SECONDS, and CLEANUP_SECONDS once it is cancelled.
+        A failure at an additional provider of a zone is not yet an error: the propagation check shows whether its
+        servers matter. A provider's report that the record already exists is no error either. Raises DnsFailed on
+        entry. The removal takes at most REMOVAL_TIMEOUT_SECONDS, or CANCELLED_REMOVAL_TIMEOUT_SECONDS after a
+        cancellation.
         """
-        records = list(dict.fromkeys(map(record_of, traces)))
-        needed = set({(one.name, one.value): one for one in reversed(records)}.values())
-        begun: dict[TxtRecord, None] = {}
-        refused: dict[str, None] = {}
+        txt_records = list(dict.fromkeys(map(record_of, traces)))
+        # The first record of each name and value is required. The others are for additional providers.
+        required = set({(record.name, record.value): record for record in reversed(txt_records)}.values())
+        attempted: dict[TxtRecord, None] = {}
+        write_errors: dict[str, None] = {}
 
-        async def put(record: TxtRecord) -> TxtRecord | None:
+        async def write_record(record: TxtRecord) -> TxtRecord | None:
             try:
-                written = await self._writer.put(record, begun)
+                written = await self._writer.put(record, attempted)
             except DnsFailed as error:
-                there = not error.cause and is_there(str(error))  # as an earlier process left it
-                if record in needed and not there:
+                already_exists = not error.cause and is_there(str(error))  # left by an earlier process
+                if record in required and not already_exists:
                     raise
-                skipped = "an additional DNS provider did not write the TXT record; continuing without it"
-                event = "TXT record exists already; using the existing record" if there else skipped
+                skipped_event = "an additional DNS provider did not write the TXT record; continuing without it"
+                event = "TXT record exists already; using the existing record" if already_exists else skipped_event
                 _log.warning(event, name=record.name, reason=str(error))
-                refused[str(error)] = None
-                return record if there else None
+                write_errors[str(error)] = None
+                return record if already_exists else None
             self.observer.written(written)
             return written
 
-        async with AsyncExitStack() as lasting:
-            lasting.enter_context(self._shared.lookup.streams.lasting())
-            writers: dict[Choice, TxtRecord] = {}
-            for one in records:
-                writers.setdefault(choice_of(one), one)
-            for record in writers.values():  # nothing is written unless every secret that it needs can be read
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self._shared.lookup.streams.lasting())
+            record_by_binding: dict[Choice, TxtRecord] = {}
+            for record in txt_records:
+                record_by_binding.setdefault(choice_of(record), record)
+            for (
+                record
+            ) in record_by_binding.values():  # nothing is written unless every secret that it needs can be read
                 try:
                     provider = await self._writer.provider_of(record)
                 except DnsFailed:
-                    if record in needed:
+                    if record in required:
                         raise
-                    continue  # `put` tells why
+                    continue  # `write_record` logs the reason
                 if isinstance(provider, PluginProvider):
-                    await lasting.enter_async_context(provider.lasting())
+                    await stack.enter_async_context(provider.lasting())
                     if provider.keeps:
                         self._shared.records.turns.keeps.setdefault(choice_of(record), provider.keeps)
-            turn = await lasting.enter_async_context(self._shared.records.turns.taken(records))
+            batch = await stack.enter_async_context(self._shared.records.turns.taken(txt_records))
             try:
-                async with self._naming_missing_domains(turn):
-                    written = await together(put, turn, at_once=AT_ONCE)
-                    there = [one for one in written if one is not None]
-                    visibility = await self._visible(there, refused)
-                await self._shared.records.turns.visible(there, visibility)
-                shown = {
-                    one.place
-                    for one, at in zip(turn, written, strict=True)
-                    if at and at.place not in visibility.replaced
+                async with self._naming_missing_domains(batch):
+                    written = await together(write_record, batch, at_once=AT_ONCE)
+                    present = [record for record in written if record is not None]
+                    propagation = await self._visible(present, write_errors)
+                await self._shared.records.turns.visible(present, propagation)
+                propagated = {
+                    record.place
+                    for record, written_record in zip(batch, written, strict=True)
+                    if written_record and written_record.place not in propagation.replaced
                 }
-                yield [one for one in traces if record_of(one).place not in shown]
+                yield [stored for stored in traces if record_of(stored).place not in propagated]
             finally:
-                await self._withdraw(list(begun))  # noqa: ASYNC102 it shields itself
+                await self._withdraw(list(attempted))  # noqa: ASYNC102 the removal shields itself
 
     async def remove(self, traces: Sequence[Trace]) -> None:
-        """Remove what an earlier process left behind, except records in use here. Tries all, then raises DnsFailed."""
+        """Remove an earlier process's records, except those in use here. Tries all, and then raises DnsFailed."""
         failures = await self._writer.remove_all(list(dict.fromkeys(map(record_of, traces))))
         if failures:
-            first, said = failures[0], "; ".join(dict.fromkeys(map(str, failures)))
-            raise DnsFailed(said, server=first.server, cause=first.cause)
+            first = failures[0]
+            message = "; ".join(dict.fromkeys(map(str, failures)))
+            raise DnsFailed(message, server=first.server, cause=first.cause)
 
     async def _visible(self, records: Sequence[TxtRecord], refused: Collection[str]) -> Visibility:
-        awaited: dict[str, Awaited] = {}
+        expected: dict[str, Awaited] = {}
         for record in records:
             timing = (await self._writer.provider_of(record)).timing
-            before = awaited.get(record.name, Awaited((), timing))
-            slower = max(before.timing, timing, key=lambda one: one.timeout)
-            awaited[record.name] = Awaited({*before.values, record.value}, slower)
-        began, outcome = trio.current_time(), "failed"
+            previous = expected.get(record.name, Awaited((), timing))
+            slower = max(previous.timing, timing, key=lambda candidate: candidate.timeout)
+            expected[record.name] = Awaited({*previous.values, record.value}, slower)
+        start_time = trio.current_time()
+        outcome = "failed"
         try:
-            visibility = await self._shared.propagation.wait(awaited, self.observer.seen)
+            result = await self._shared.propagation.wait(expected, self.observer.seen)
             outcome = "ok"
-            return visibility
+            return result
         except DnsFailed as error:
             failure = error
         finally:
-            seconds = trio.current_time() - began
+            seconds = trio.current_time() - start_time
             self._shared.metrics.propagation_seconds.labels(self._name, outcome).observe(seconds)
-        told = "; ".join([str(failure), *refused, *await self._other_views(records)])
-        raise DnsFailed(told, server=failure.server, cause=failure.cause) from failure
+        message = "; ".join([str(failure), *refused, *await self._other_views(records)])
+        raise DnsFailed(message, server=failure.server, cause=failure.cause) from failure
 
     @asynccontextmanager
     async def _naming_missing_domains(self, records: Sequence[TxtRecord]) -> AsyncIterator[None]:
-        """Have errors in the block say if the domain of a record does not exist: each provider has other words."""
+        """Extend errors in the block if a record's domain does not exist, or its zone is not hosted by the provider.
+
+        Each provider reports these cases in different words.
+        """
         failure = None
         try:
             yield
@@ -376,9 +397,11 @@ class DnsSolver:
             return
         with trio.move_on_after(_EXPLANATION_SECONDS), suppress(DnsFailed):
             for record in records:
-                if missing := missing_domain(record.name, await self._shared.lookup.zone_of(record.name)):
-                    told = f"the domain {missing} does not exist in DNS, or has expired: {failure}"
-                    failure = DnsFailed(told, server=failure.server, cause="zone")
+                zone = await self._shared.lookup.zone_of(record.name)
+                missing = missing_domain(record.name, zone)
+                if missing:
+                    message = f"the domain {missing} does not exist in DNS, or has expired: {failure}"
+                    failure = DnsFailed(message, server=failure.server, cause="zone")
                     break
                 if failure.cause == "zone" and await self._is_zone_unhosted(record):
                     remedy = remedy_for_unhosted_zone(record.name, await self._shared.lookup.zone_of(record.name))
@@ -398,51 +421,54 @@ class DnsSolver:
         return False
 
     async def _other_views(self, records: Sequence[TxtRecord]) -> list[str]:
-        """Return what is known about records in other zones than those in which this host finds their names."""
-        found: dict[str, None] = {}
+        """Describe the records that a provider wrote to another zone than the one in which this host finds the name."""
+        messages: dict[str, None] = {}
         with trio.move_on_after(_EXPLANATION_SECONDS):
             for record in records:
                 with suppress(DnsFailed):
                     provider = await self._writer.provider_of(record)
                     if not isinstance(provider, KnowsItsZones):
                         continue
-                    own, zone = await provider.own_zone(record.name), await self._shared.lookup.zone_of(record.name)
-                    if own != zone:
-                        found[f"the DNS provider wrote the record to its zone {own}: {remedy_for_views(own, zone)}"] = (
-                            None
+                    hosted_zone = await provider.own_zone(record.name)
+                    zone = await self._shared.lookup.zone_of(record.name)
+                    if hosted_zone != zone:
+                        message = (
+                            f"the DNS provider wrote the record to its zone {hosted_zone}: "
+                            f"{remedy_for_views(hosted_zone, zone)}"
                         )
-        return list(found)
+                        messages[message] = None
+        return list(messages)
 
     async def _withdraw(self, records: Sequence[TxtRecord]) -> None:
         for record in records:
             self._shared.records.holds.drop(record)
         if not self._shared.leads():
-            return  # the new leader has the order, and may need these very records
+            return  # the new leader has taken over the order, and may need the same records
         async with background() as nursery:
-            with trio.move_on_after(REMOVAL_SECONDS, shield=True) as removal:
-                nursery.start_soon(_hurry, removal)  # noqa: ASYNC111 an ended scope can still be given a deadline
+            with trio.move_on_after(REMOVAL_SECONDS, shield=True) as removal_scope:
+                nursery.start_soon(_hurry, removal_scope)  # noqa: ASYNC111 an ended scope can still be given a deadline
                 await self._writer.remove_all(records)
 
     async def places(self, name: str) -> Sequence[str]:
-        """Return where a TXT record for `name` belongs, as Lookup does, which may ask our own name server."""
-        primary: Primary | None = None
+        """Return where a TXT record for `name` belongs. The lookup may query the provider's primary name server."""
+        query_primary: Primary | None = None
         if not self._shared.lookup.rules(name).ask_authoritative:
             with suppress(DnsFailed):
                 provider = await self.provider_of(self.choices(name)[0], name)
-                primary = provider.alias if isinstance(provider, Rfc2136) else None
-        return await self._shared.lookup.places(name, primary)
+                query_primary = provider.alias if isinstance(provider, Rfc2136) else None
+        return await self._shared.lookup.places(name, query_primary)
 
     def choices(self, name: str) -> Sequence[Choice]:
-        """Return what would write the record of `name`, where its CNAME records end. Raises DnsFailed."""
+        """Return the providers that would write the record at `name`, the end of a CNAME chain. Raises DnsFailed."""
         return self._shared.choose(self._name, name, self._owner)
 
     async def provider_of(self, choice: Choice, name: str) -> PatientProvider:
-        """Return the provider of such a choice. Raises DnsFailed."""
+        """Return the provider of a binding, set up for the record at `name`. Raises DnsFailed."""
         return await self._writer.provider_of(TxtRecord(choice.provider, name, "", credentials=choice.credentials))
 
 
 async def _hurry(removal: trio.CancelScope) -> None:
-    """Wait to be cancelled, and then leave the removal little time."""
+    """Wait to be cancelled, and then shorten the deadline of the removal."""
     try:
         await trio.sleep_forever()
     finally:

@@ -12,11 +12,11 @@ T = TypeVar("T")
 HostAndPort = tuple[str, int]
 Talk = Callable[[trio.SocketStream], Awaitable[T]]
 
-_IDLE = 2.0  # seconds; many servers close a connection that is idle for longer
+_IDLE = 2.0  # many servers close a connection that is idle for longer
 
 
 class KeptStreams:
-    """TCP connections that dynamic updates use in turn. Outside of `lasting`, each is closed after its use."""
+    """TCP connections that dynamic updates reuse. Outside of `keep_alive`, each is closed after one use."""
 
     def __init__(self) -> None:
         self._users = 0
@@ -24,25 +24,27 @@ class KeptStreams:
 
     @contextmanager
     def lasting(self) -> Iterator[None]:
-        """Keep connections until the last of these blocks ends."""
+        """Keep idle connections open until the last of these blocks ends."""
         self._users += 1
         try:
             yield
         finally:
             self._users -= 1
             if not self._users:
-                for _, stream in [one for kept in self._idle.values() for one in kept]:
-                    stream.socket.close()
+                for entries in self._idle.values():
+                    for _, stream in entries:
+                        stream.socket.close()
                 self._idle.clear()
 
     async def use(self, place: HostAndPort, talk: Talk[T]) -> T:
-        """Return what `talk` returns, which has a connection to itself. Raises what that raises, and OSError.
+        """Call `exchange` with exclusive use of a connection, and return its result. Raises its errors, and OSError.
 
-        It may be called again: a server can close an idle connection at the very moment when it is used.
+        `exchange` may be called twice, because a server can close an idle connection just when it is reused.
         """
-        if (kept := self._kept(place)) is not None:
+        idle_stream = self._kept(place)
+        if idle_stream is not None:
             with suppress(OSError, trio.BrokenResourceError):
-                return await self._use(place, kept, talk)
+                return await self._use(place, idle_stream, talk)
         return await self._use(place, await trio.open_tcp_stream(*place), talk)
 
     async def _use(self, place: HostAndPort, stream: trio.SocketStream, talk: Talk[T]) -> T:
@@ -58,12 +60,12 @@ class KeptStreams:
         return result
 
     def _kept(self, place: HostAndPort) -> trio.SocketStream | None:
-        """Return an idle connection, unless the server may close it, or has: then it is readable."""
-        kept = self._idle.get(place, [])
-        while kept:
-            until, stream = kept.pop(0)  # the oldest, so that none stays open that is needed no more
+        """Return an idle connection that has not expired and is not readable, which would mean that it was closed."""
+        entries = self._idle.get(place, [])
+        while entries:
+            expires_at, stream = entries.pop(0)  # oldest first, so that no unneeded connection stays open
             with suppress(OSError):
-                if trio.current_time() < until and not stream.socket.is_readable():
+                if trio.current_time() < expires_at and not stream.socket.is_readable():
                     return stream
             stream.socket.close()
         return None

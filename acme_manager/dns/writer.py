@@ -1,4 +1,4 @@
-"""Writes TXT records through their providers, and removes them again. What can't be removed is kept for later."""
+"""Writes and removes TXT records through their providers. Failed removals are queued for a later retry."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ from acme_manager.util.concurrency import together
 _log = structlog.get_logger(__name__)
 
 
-AT_ONCE = 16  # concurrent changes per order
-_REMOVAL_PATIENCE = 5.0  # then the order goes on, and the record is removed later
-_NOTHING_DONE = ("credentials", "zone")  # causes of a refusal after which there is nothing to remove
+AT_ONCE = 16
+_REMOVAL_PATIENCE = 5.0  # then the order continues, and the record is removed later
+_NOTHING_DONE = ("credentials", "zone")  # failures that leave nothing to remove
 LONGEST_ORDER = 240.0  # if there is no other limit
 
 
 class RecordWriter:
-    """Changes the records of one order. `choose` returns what writes at a name; `ready` has providers to start with."""
+    """Writes and removes the records of one order.
+
+    `select_binding` returns the provider binding for a name. `providers` are the providers that are already set up.
+    """
 
     def __init__(
         self,
@@ -46,28 +49,28 @@ class RecordWriter:
         self._ready = dict(ready)
 
     async def provider_of(self, record: TxtRecord) -> PatientProvider:
-        """Return the provider that wrote a record. It also removes it, even if another is configured by then."""
-        choice = choice_of(record)
-        if choice not in self._ready:
+        """Return a record's provider. The provider that wrote a record removes it, even after a reconfiguration."""
+        binding = choice_of(record)
+        if binding not in self._ready:
             try:
-                self._ready[choice] = await self._create_provider(choice)
+                self._ready[binding] = await self._create_provider(binding)
             except Rejected as error:
                 raise DnsFailed(
                     f"the TXT record {record.name} can't be changed: {error}", cause="credentials"
                 ) from error
-        provider = self._ready[choice]
+        provider = self._ready[binding]
         if isinstance(provider, PluginProvider):  # lego's programs need to know what the record was made from
             return replace(provider, made_from=record, is_needed=self._state.holds.needs)
         return provider
 
     async def put(self, record: TxtRecord, begun: dict[TxtRecord, None]) -> TxtRecord:
-        """Write a record where the provider can, and return it as written. `begun` gets what may have to be removed.
+        """Write a record, at its fallback name if necessary, and return the record as written. Raises DnsFailed.
 
-        Raises DnsFailed.
+        Records that may have to be removed later are added to `attempted`.
         """
         provider = await self.provider_of(record)
 
-        async def write(name: str, value: str) -> None:
+        async def reference_and_write(name: str, value: str) -> None:
             if record not in begun:
                 begun[record] = None
                 self._state.holds.take(record)
@@ -75,8 +78,10 @@ class RecordWriter:
 
         try:
             async with self._state.holds.changing(record):
-                left = min(trio.current_effective_deadline() - trio.current_time(), LONGEST_ORDER)
-                await self._change(record, "put", write, left / 2)  # the other half is for DNS to show the records
+                time_left = min(trio.current_effective_deadline() - trio.current_time(), LONGEST_ORDER)
+                await self._change(
+                    record, "put", reference_and_write, time_left / 2
+                )  # the other half is for propagation
         except DnsFailed as error:
             if error.cause in _NOTHING_DONE and record in begun:
                 del begun[record]
@@ -90,19 +95,19 @@ class RecordWriter:
         return record
 
     async def remove_all(self, records: Sequence[TxtRecord]) -> list[DnsFailed]:
-        """Try to remove all records, and return what went wrong. Those that are left are removed later."""
-        left = dict.fromkeys(records, "timed out")
+        """Try to remove all records, and return the errors. Records that remain are queued for a later removal."""
+        remaining = dict.fromkeys(records, "timed out")
         failures: list[DnsFailed] = []
 
-        async def one(record: TxtRecord) -> None:
+        async def try_remove_record(record: TxtRecord) -> None:
             try:
                 await self.remove(record)
-                del left[record]
+                del remaining[record]
             except DnsFailed as error:
-                left[record] = str(error)
+                remaining[record] = str(error)
                 failures.append(error)
             except Exception as error:  # noqa: BLE001 a bug in a provider must not hide the result of the validation
-                left[record] = type(error).__name__
+                remaining[record] = type(error).__name__
                 _log.exception(
                     "DNS provider failed unexpectedly while removing a TXT record. If the record remains in DNS, "
                     "delete it manually",
@@ -110,9 +115,9 @@ class RecordWriter:
                 )
 
         try:
-            await together(one, records, at_once=AT_ONCE)
+            await together(try_remove_record, records, at_once=AT_ONCE)
         finally:
-            for record, reason in left.items():
+            for record, reason in remaining.items():
                 _log.warning(
                     "TXT record not removed after validation; if it remains in DNS, delete it manually",
                     name=record.name,
@@ -121,7 +126,7 @@ class RecordWriter:
                 )
                 self._metrics.left_behind.labels(record.provider).inc()
                 provider = self._ready.get(choice_of(record))
-                if not (isinstance(provider, PluginProvider) and provider.sessions):  # else its process has ended
+                if not (isinstance(provider, PluginProvider) and provider.sessions):  # a session's process has exited
                     self._state.left[record] = None
             if self._state.left:
                 self._state.left_more.ring()
@@ -144,15 +149,15 @@ class RecordWriter:
                     raise error from None
 
     def _elsewhere(self, record: TxtRecord) -> TxtRecord:
-        """Return the record as it is written if the provider can't write at its own name. Raises DnsFailed."""
+        """Return the record at its fallback name, for a provider that can't write at its own name. Raises DnsFailed."""
         name = record.elsewhere
-        choice = self._choose(name)
+        binding = self._choose(name)
         _log.info(
             "the challenge name matches a wildcard CNAME record; writing the TXT record at the CNAME's target",
             name=record.name,
             target=name,
         )
-        return attrs.evolve(record, provider=choice.provider, credentials=choice.credentials, name=name, elsewhere="")
+        return attrs.evolve(record, provider=binding.provider, credentials=binding.credentials, name=name, elsewhere="")
 
     async def _change(
         self,
@@ -161,8 +166,9 @@ class RecordWriter:
         change: Callable[[str, str], Awaitable[None]],
         patience: float,
     ) -> None:
-        async def make() -> None:
+        async def run_measured_change() -> None:
             with self._metrics.change(record.provider, action):
                 await change(record.name, record.value)
 
-        await self._state.paces.setdefault(choice_of(record), DnsPace()).make(make, patience)
+        rate_limiter = self._state.paces.setdefault(choice_of(record), DnsPace())
+        await rate_limiter.make(run_measured_change, patience)

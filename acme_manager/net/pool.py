@@ -1,8 +1,8 @@
-"""HTTP connections to other servers, which are kept for further requests.
+"""A pool of keep-alive HTTP connections to other servers.
 
-They speak HTTP/1.1, with h11, over Trio's TLS streams. httpx's own transport could do this, and does if there is a
-proxy; but it takes much more CPU time: it sends the head and the body of a request separately, each as a TLS
-record with a system call of its own, and scans its whole pool before and after each request.
+The connections speak HTTP/1.1, with h11, over Trio's TLS streams. httpx's own transport is used only with a proxy,
+because it takes much more CPU time: it sends the head and the body of a request as separate TLS records, each with its
+own system call, and scans its whole pool before and after each request.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ _LONGEST_HEAD = 100 * 1024
 _CHUNK = 64 * 1024
 _CUT_OFF = "the connection was closed before the end of the response"
 _NOT_HTTP = "the response is not HTTP/1.1"
-_LONGEST_SOCKET_PATH = 107  # bytes
-_LONGEST_USE = 600.0  # seconds; then a new connection goes where the server's name leads by now
+_LONGEST_SOCKET_PATH = 107
+_LONGEST_USE = 600.0  # a new connection resolves the server's name again
 
 Origin = tuple[str, str, int | None]
 
 
 parse_url = functools.lru_cache(256)(httpx.URL)
-"""Parses a URL, which takes 20 µs. Many are used for each order. Raises httpx.InvalidURL."""
+"""Parses a URL, with a cache: parsing takes 20 µs, and each order uses many URLs. Raises httpx.InvalidURL."""
 
 
 def new_request(
     method: str, url: httpx.URL, headers: Mapping[str, str], content: bytes, extensions: dict[str, Any]
 ) -> httpx.Request:
-    """Return a request with the headers that httpx would add, in half of its time."""
+    """Return a request with the headers that httpx would add, in half the time that httpx needs."""
     fields = [
         (b"Host", url.netloc),
         *((name.encode("ascii"), value.encode("ascii")) for name, value in headers.items()),
@@ -62,12 +62,13 @@ def new_request(
 class Connections(httpx.AsyncBaseTransport):
     """Sends each request directly to its server, or through the proxy that the environment specifies for it.
 
-    Each of these ways has up to `most` connections at once, and keeps them for `idle` seconds after their last use.
-    Raises httpx.TransportError, also if the proxy can't be used.
+    The direct route and each proxy have up to `max_connections` connections, which stay open for `idle_timeout` seconds
+    after their last use. Raises httpx.TransportError, also if the proxy can't be used.
     """
 
     def __init__(self, tls: ssl.SSLContext, environ: Mapping[str, str], *, most: int, idle: float) -> None:
-        self._tls, self._environ = tls, environ
+        self._tls = tls
+        self._environ = environ
         self._direct = KeptConnections(tls, most=most, idle=idle)
         self._limits = httpx.Limits(max_connections=most, max_keepalive_connections=most, keepalive_expiry=idle)
         self._proxies: dict[Proxy, ThroughProxy] = {}
@@ -75,18 +76,20 @@ class Connections(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request. The connection is free again once the response's stream is closed."""
-        way = self._way_to(request.url)
+        transport = self._way_to(request.url)
         try:
-            return await way.handle_async_request(request)
+            return await transport.handle_async_request(request)
         except httpx.LocalProtocolError as error:
-            told = str(error)
-        # Raised here, so that nothing refers to the original error: its text has the value, which may be a token.
-        raise httpx.LocalProtocolError("a header has characters that can't be sent" if "header value" in told else told)
+            message = str(error)
+        # Raised outside the handler, so that the original error is not chained: its text may contain a token.
+        raise httpx.LocalProtocolError(
+            "a header has characters that can't be sent" if "header value" in message else message
+        )
 
     async def aclose(self) -> None:
         """Close the idle connections."""
-        for way in (self._direct, *self._proxies.values()):
-            await way.aclose()
+        for transport in (self._direct, *self._proxies.values()):
+            await transport.aclose()
 
     def _way_to(self, url: httpx.URL) -> httpx.AsyncBaseTransport:
         origin = _origin(url)
@@ -99,17 +102,20 @@ class Connections(httpx.AsyncBaseTransport):
 
 
 class KeptConnections(httpx.AsyncBaseTransport):
-    """A transport with up to `most` connections at once, each kept for `idle` seconds after its last use.
+    """A transport with up to `max_connections` connections, which stay open for `idle_timeout` seconds after use.
 
-    With `path`, they all lead to the Unix domain socket there, whatever the URL.
+    With `socket_path`, all connections go to that Unix domain socket, regardless of the URL.
 
-    Raises httpx.TransportError. Of a request's timeouts, `connect` includes the TLS handshake; `read` and `write` apply
-    to each period of silence. Only the caller's deadline limits the wait for a free connection.
+    Raises httpx.TransportError. Of a request's timeouts, `connect` includes the TLS handshake, and `read` and `write`
+    apply to each period of inactivity. Only the caller's deadline limits the wait for a free connection.
     """
 
     def __init__(self, tls: ssl.SSLContext, *, most: int, idle: float, path: Path | None = None) -> None:
         tls.set_alpn_protocols(["http/1.1"])
-        self._tls, self._most, self._seconds, self._path = tls, most, idle, path
+        self._tls = tls
+        self._most = most
+        self._seconds = idle
+        self._path = path
         self._turns = trio.Semaphore(most)
         self._idle: list[_Connection] = []  # most recently used last
 
@@ -129,7 +135,7 @@ class KeptConnections(httpx.AsyncBaseTransport):
         return httpx.Response(head.status_code, headers=head.headers.raw_items(), stream=_Body(self, connection))
 
     def give_back(self, connection: _Connection) -> None:
-        """Keep a connection whose response has been read completely; close any other."""
+        """Return a connection to the pool if its response has been read completely. Close it otherwise."""
         self._turns.release()
         if not connection.begin_anew(trio.current_time() + self._seconds):
             connection.close()
@@ -155,16 +161,16 @@ class KeptConnections(httpx.AsyncBaseTransport):
     async def _connect(self, request: httpx.Request) -> _Connection:
         host = request.url.raw_host.decode("ascii")
         port = request.url.port or (443 if request.url.scheme == "https" else 80)
-        seconds = _timeouts(request).get("connect", math.inf)
-        with _Phase(seconds, httpx.ConnectError, httpx.ConnectTimeout):
+        timeout = _timeouts(request).get("connect", math.inf)
+        with _Phase(timeout, httpx.ConnectError, httpx.ConnectTimeout):
             if self._path:
                 socket = await _open_unix_socket(self._path)
             else:
                 socket = await trio.open_tcp_stream(host, port)
             if request.url.scheme != "https":
                 return _Connection(_origin(request.url), socket, socket)
-            name = request.extensions.get("sni_hostname", host)
-            stream = trio.SSLStream(socket, self._tls, server_hostname=name, https_compatible=True)
+            server_hostname = request.extensions.get("sni_hostname", host)
+            stream = trio.SSLStream(socket, self._tls, server_hostname=server_hostname, https_compatible=True)
             try:
                 await stream.do_handshake()
             except BaseException:
@@ -174,33 +180,36 @@ class KeptConnections(httpx.AsyncBaseTransport):
 
 
 class _Connection:
-    """One connection, used for one request at a time. `socket` is the one below the stream."""
+    """An HTTP/1.1 connection that serves one request at a time. `socket` is the socket that underlies `stream`."""
 
     def __init__(self, origin: Origin, stream: trio.abc.Stream, socket: trio.SocketStream) -> None:
         self.origin = origin
-        self._stream, self._socket = stream, socket
+        self._stream = stream
+        self._socket = socket
         self._http = _new_client_state()
         self._lasting = False
-        self._expires, self._timeouts = 0.0, _NO_TIMEOUTS
+        self._expires = 0.0
+        self._timeouts = _NO_TIMEOUTS
         self._last_use = trio.current_time() + _LONGEST_USE
 
     async def send(self, request: httpx.Request) -> None:
-        """Send a whole request in one go, and wait for the begin of the response."""
+        """Send a whole request in one write, and wait for the first bytes of the response."""
         self._timeouts = _timeouts(request)
         self._lasting = False
         message = _serialize_request(self._http, request)
         with _Phase(self._timeouts.get("write", math.inf), httpx.WriteError, httpx.WriteTimeout) as phase:
-            broken: trio.BrokenResourceError | None = None
+            send_error: trio.BrokenResourceError | None = None
             try:
                 await self._stream.send_all(message)
             except trio.BrokenResourceError as error:
-                broken = error
-            if broken is not None:
+                send_error = error
+            if send_error is not None:
                 with suppress(trio.BrokenResourceError):
-                    if early_response := await self._stream.receive_some(_CHUNK):
+                    early_response = await self._stream.receive_some(_CHUNK)
+                    if early_response:
                         self._http.receive_data(bytes(early_response))
-                        return  # the server has refused a long request before it has read all of it
-                raise broken
+                        return  # the server has rejected a long request without reading all of it
+                raise send_error
             phase.begin(self._timeouts.get("read", math.inf), httpx.ReadError, httpx.ReadTimeout)
             self._http.receive_data(bytes(await self._stream.receive_some(_CHUNK)))
 
@@ -211,14 +220,14 @@ class _Connection:
             event = await self._next_event(self._http)
         if event.http_version not in {b"1.0", b"1.1"}:
             raise httpx.RemoteProtocolError(_NOT_HTTP)
-        # With two lengths, the server and what is in between may not agree on where the next response begins.
+        # With both length headers, the server and a proxy may disagree about where the next response begins.
         names = {name for name, _ in event.headers}
         self._lasting = not {b"content-length", b"transfer-encoding"} <= names
         return event
 
     async def body(self) -> AsyncIterator[bytes]:
         """Yield the body of the response."""
-        http = self._http  # `begin_anew` replaces the attribute if the response is closed during the iteration
+        http = self._http  # `reset_for_reuse` replaces the attribute if the response is closed meanwhile
         while http.their_state is h11.SEND_BODY:
             event = await self._next_event(http)
             if isinstance(event, h11.Data):
@@ -240,7 +249,10 @@ class _Connection:
                 http.receive_data(bytes(await self._stream.receive_some(_CHUNK)))
 
     def begin_anew(self, expires: float) -> bool:
-        """Prepare for the next request. Returns False if the last one is incomplete or the server wants to close."""
+        """Prepare for the next request.
+
+        Return False if the last exchange is incomplete or the server wants to close.
+        """
         self._expires = min(expires, self._last_use)
         http = self._http
         self._http = _new_client_state()
@@ -256,15 +268,17 @@ class _Connection:
         return trio.current_time() < self._expires and not self._socket.socket.is_readable()
 
     def close(self) -> None:
-        """Close it immediately, without a TLS shutdown."""
+        """Close the connection immediately, without a TLS shutdown."""
         self._socket.socket.close()
 
 
 class _Body(httpx.AsyncByteStream):
-    """The body of a response."""
+    """The body stream of a response. Closing the stream returns its connection to the pool."""
 
     def __init__(self, pool: KeptConnections, connection: _Connection) -> None:
-        self._pool, self._connection, self._open = pool, connection, True
+        self._pool = pool
+        self._connection = connection
+        self._open = True
 
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self._connection.body()
@@ -280,16 +294,17 @@ class _Body(httpx.AsyncByteStream):
 
 
 async def body_of(response: httpx.Response, most: int) -> bytes | None:
-    """Read a response to its end, and free its connection. Return its body; None if that has more than `most` bytes."""
-    stream, parts, size = response.stream, list[bytes](), 0
+    """Read a response and free its connection. Return the body, or None if the body exceeds `max_bytes`."""
+    stream = response.stream
+    chunks = list[bytes]()
+    size = 0
     assert isinstance(stream, httpx.AsyncByteStream)
     try:
-        # Don't leave the loop early, which would leave httpx's generators to the garbage collector: closing the stream
-        # ends it.
-        async for part in stream:
-            size += len(part)
+        # Closing the stream ends the loop. A `break` would leave httpx's generators to the garbage collector.
+        async for chunk in stream:
+            size += len(chunk)
             if size <= most:
-                parts.append(part)
+                chunks.append(chunk)
             else:
                 await stream.aclose()
     except httpx.TransportError:
@@ -301,7 +316,7 @@ async def body_of(response: httpx.Response, most: int) -> bytes | None:
         else:
             with trio.move_on_after(1, shield=True):
                 await stream.aclose()
-    return b"".join(parts) if size <= most else None
+    return b"".join(chunks) if size <= most else None
 
 
 async def _open_unix_socket(path: Path) -> trio.SocketStream:
@@ -325,16 +340,18 @@ def _timeouts(request: httpx.Request) -> Mapping[str, float]:
 
 
 class _Phase:
-    """Phases of a request, each limited in time. Their errors become those that httpx's own transports raise."""
+    """Limits each phase of a request in time, and converts its errors to those that httpx's transports raise."""
 
     def __init__(self, seconds: float, broken: type[httpx.NetworkError], late: type[httpx.TimeoutException]) -> None:
         self._scope = trio.CancelScope(deadline=trio.current_time() + seconds)
-        self._broken, self._late = broken, late
+        self._broken = broken
+        self._late = late
 
     def begin(self, seconds: float, broken: type[httpx.NetworkError], late: type[httpx.TimeoutException]) -> None:
-        """Go on with the next phase. Each scope of its own would take 10 µs."""
+        """Start the next phase in the same cancel scope. A new scope would take 10 µs."""
         self._scope.deadline = trio.current_time() + seconds
-        self._broken, self._late = broken, late
+        self._broken = broken
+        self._late = late
 
     def __enter__(self) -> _Phase:
         self._scope.__enter__()

@@ -1,4 +1,4 @@
-"""The choice of a proxy for a connection: one reading of the environment's variables, for all connections."""
+"""Selects the proxy for a connection from environment variables, by the same rules for all connections."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _KINDS = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
 VARIABLES = (*_KINDS, *map(str.upper, _KINDS))
-_WITH_PORT = re.compile(r"(\[[^]]+\]|[^:]+):(\d+)")  # an IPv6 address needs brackets for it
-_QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"  # some programs leave them around the values in their files
+_WITH_PORT = re.compile(r"(\[[^]]+\]|[^:]+):(\d+)")  # IPv6 addresses need brackets
+_QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"  # some programs keep them as part of a value
 
 
 class Proxy(NamedTuple):
-    """A proxy, the variable that specifies it, and the one that lists what is reached without it."""
+    """A proxy's URL, the variable that specifies it, and the variable that lists the hosts that bypass it."""
 
     url: str
     variable: str
@@ -29,7 +29,7 @@ class Proxy(NamedTuple):
 
     @property
     def place(self) -> str:
-        """Where it is, without the password that the URL may have."""
+        """The proxy's host and port, without any credentials in the URL."""
         return urlsplit(self.url).netloc.rpartition("@")[2]
 
     @property
@@ -39,11 +39,12 @@ class Proxy(NamedTuple):
 
 
 class ProxyUnusable(httpx.ProxyError):
-    """A variable specifies a proxy that can't be used. The message lacks its value, which may contain a password."""
+    """A variable specifies a proxy that can't be used. The message omits the value, which may contain a password."""
 
     def __init__(self, variable: str, why: str) -> None:
         super().__init__(f"{variable} {why}")
-        self.variable, self.why = variable, why
+        self.variable = variable
+        self.why = why
 
 
 def proxy_for(url: str, environ: Mapping[str, str]) -> Proxy | None:
@@ -53,22 +54,23 @@ def proxy_for(url: str, environ: Mapping[str, str]) -> Proxy | None:
     `no_proxy`; each in lower or upper case. Servers on this machine never need a proxy. Raises ProxyUnusable.
     """
     scheme = url.partition(":")[0]
-    variables = [spelled for name in (f"{scheme}_proxy", "all_proxy") for spelled in (name, name.upper())]
-    variable = next((one for one in variables if environ.get(one, "").strip()), None)
+    variables = [spelling for name in (f"{scheme}_proxy", "all_proxy") for spelling in (name, name.upper())]
+    variable = next((name for name in variables if environ.get(name, "").strip()), None)
     if variable is None:
         return None
     parts = urlsplit(url)
-    host, port = (parts.hostname or "").rstrip("."), parts.port or (443 if scheme == "https" else 80)
-    exceptions = "no_proxy" if environ.get("no_proxy") else "NO_PROXY"
-    direct = re.split(r"[\s,]+", environ.get(exceptions, ""))
-    if _is_here(host) or any(_covers(entry, host, port) for entry in direct):
+    host = (parts.hostname or "").rstrip(".")
+    port = parts.port or (443 if scheme == "https" else 80)
+    no_proxy_variable = "no_proxy" if environ.get("no_proxy") else "NO_PROXY"
+    no_proxy_entries = re.split(r"[\s,]+", environ.get(no_proxy_variable, ""))
+    if _is_here(host) or any(_covers(entry, host, port) for entry in no_proxy_entries):
         return None
-    remedy = f"specify an HTTP proxy, or list {host} in {exceptions}"
-    return Proxy(_checked(variable, environ[variable].strip().strip(_QUOTES), remedy), variable, exceptions)
+    remedy = f"specify an HTTP proxy, or list {host} in {no_proxy_variable}"
+    return Proxy(_checked(variable, environ[variable].strip().strip(_QUOTES), remedy), variable, no_proxy_variable)
 
 
 def variables_in(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that are set about proxies: a service does not have those of a shell."""
+    """Return the proxy variables that are set. A service does not inherit the variables of a shell."""
     return {name: environ[name] for name in VARIABLES if environ.get(name)}
 
 
@@ -81,15 +83,21 @@ def is_loopback(host: str) -> bool:
 def _is_here(host: str) -> bool:
     """Return whether a connection to a host stays on this machine. `0.0.0.0` and `*.localhost` do, too."""
     address = _address(host)
-    return f".{host}".endswith(".localhost") if address is None else address.is_loopback or address.is_unspecified
+    if address is None:
+        return f".{host}".endswith(".localhost")
+    return address.is_loopback or address.is_unspecified
 
 
 def _covers(entry: str, host: str, port: int) -> bool:
-    """Return whether an entry in `no_proxy` covers a host: a name with all below it, an address, a network, or `*`."""
+    """Return whether a `no_proxy` entry matches a host.
+
+    An entry is a domain with its subdomains, an address, a network, or `*`.
+    """
     entry = entry.rpartition("://")[2].rstrip("/").lower()
-    if found := _WITH_PORT.fullmatch(entry):
-        entry = found[1]
-        if int(found[2]) != port:
+    match = _WITH_PORT.fullmatch(entry)
+    if match:
+        entry = match[1]
+        if int(match[2]) != port:
             return False
     address = _address(host)
     if entry == "*":
@@ -104,7 +112,7 @@ def _covers(entry: str, host: str, port: int) -> bool:
 
 
 def _address(host: str) -> Address | None:
-    """Return the address that a URL's host is, also if it is in a short form such as `127.1`; None for a name."""
+    """Parse a URL's host as an IP address, also in a short form such as `127.1`. Return None for a host name."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -116,14 +124,16 @@ def _address(host: str) -> Address | None:
 
 
 def _checked(variable: str, value: str, remedy: str) -> str:
-    """Return the URL of a proxy, which may lack its scheme. Raises ProxyUnusable, with a remedy for SOCKS."""
+    """Return the URL of a proxy, with `http://` added if the value has no scheme. Raises ProxyUnusable."""
     url = value if "://" in value else f"http://{value}"
     try:
         parts = urlsplit(url)
-        typo = parts.hostname in {None, "", "http", "https"}  # http:/proxy:3128
-        cut = "@" in parts.path + parts.query + parts.fragment  # a password with / ? or #
-        complete = not (typo or cut or parts.port == 0 or parts.path.endswith(".pac") or re.search(r"\s", url))
-        scheme = parts.scheme if complete else ""
+        has_typo = parts.hostname in {None, "", "http", "https"}  # http:/proxy:3128
+        is_password_unescaped = "@" in parts.path + parts.query + parts.fragment  # a password with / ? or #
+        is_valid = not (
+            has_typo or is_password_unescaped or parts.port == 0 or parts.path.endswith(".pac") or re.search(r"\s", url)
+        )
+        scheme = parts.scheme if is_valid else ""
     except ValueError:
         scheme = ""
     if scheme in {"socks5", "socks5h"} and find_spec("socksio") is None:

@@ -1,6 +1,7 @@
-"""Requests through a proxy: what it refuses is told as its refusal, and a password that it refuses is not sent again.
+"""Sends requests through a proxy, attributes the proxy's errors to the proxy, and avoids account lockouts.
 
-Many directories lock an account after five to ten wrong passwords, and with it whatever else uses it.
+A password that the proxy rejects is not sent again for an hour. Many user directories lock an account after five to ten
+wrong passwords, which also breaks every other program that uses the account.
 """
 
 from __future__ import annotations
@@ -22,23 +23,24 @@ from acme_manager.net.proxy_config import Proxy, ProxyUnusable, proxy_for
 from acme_manager.net.tls import FollowedTrust, client_tls
 
 DOUBT = "acme_manager.proxy"
-"""An extension of responses: whose they may be, in words, if the proxy could have made them itself."""
+"""The key of a response extension with a hint for users, set if the proxy may have generated the response."""
 
-_REFUSED_FOR = 3600.0  # seconds, after which a password is tried once more: it may be right again
-_PROVEN_FOR = 60.0  # seconds in which any number of connections may use a password that the proxy has accepted
-_LONGEST_TURN = 5.0  # seconds to wait for the proxy's verdict on another connection
+_REFUSED_FOR = 3600.0  # the password may have become valid again
+_PROVEN_FOR = 60.0  # connections may use an accepted password concurrently this long
+_LONGEST_TURN = 5.0  # to wait for another connection's authentication result
 _TRANSIENT = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
 
 
 class _Password:
-    """What a proxy thinks of the user name and password in its URL."""
+    """Tracks whether a proxy has recently accepted or rejected the credentials in its URL."""
 
     def __init__(self) -> None:
-        self.refused_until, self.proven_until = -math.inf, -math.inf
+        self.refused_until = -math.inf
+        self.proven_until = -math.inf
         self.turn = trio.Lock()
 
     def judged(self, *, accepted: bool) -> None:
-        """Note the proxy's verdict."""
+        """Record whether the proxy has accepted the credentials."""
         now = trio.current_time()
         self.refused_until = -math.inf if accepted else now + _REFUSED_FOR
         self.proven_until = now + _PROVEN_FOR if accepted else -math.inf
@@ -46,7 +48,7 @@ class _Password:
 
 @lru_cache(64)
 def _password(_proxy: str) -> _Password:
-    """Return the same one for all connections of this process: to the directory, their failures add up."""
+    """Return the state that all connections of this process share, because their failed logins add up to a lockout."""
     return _Password()
 
 
@@ -55,7 +57,7 @@ _SAID_BY_PROGRAMS = "Tunnel connection failed: 407"
 
 
 def for_program(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment without the password of the proxy if that has refused it lately: programs would send it."""
+    """Return the environment for a subprocess, without the proxy's password if the proxy has recently rejected it."""
     proxy = _with_password(environ)
     if proxy is None or trio.current_time() >= _password(proxy.url).refused_until:
         return {**environ}
@@ -63,7 +65,7 @@ def for_program(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def learn_from_program(environ: Mapping[str, str], said: str) -> None:
-    """Take the verdict on the password from what a program says that had this environment."""
+    """Mark the proxy's password as rejected if the output of a subprocess with this environment reports that."""
     proxy = _with_password(environ)
     if proxy is not None and _SAID_BY_PROGRAMS in said:
         _password(proxy.url).judged(accepted=False)
@@ -77,16 +79,18 @@ def _with_password(environ: Mapping[str, str]) -> Proxy | None:
 
 
 class ThroughProxy(httpx.AsyncBaseTransport):
-    """Sends requests through one proxy, which may speak TLS itself: it is trusted as the servers are, or the system's.
+    """Sends requests through one proxy.
 
-    Raises ProxyUnusable for what stays so until somebody changes it, httpx.ProxyError if the proxy has another trouble,
-    and httpx.TransportError for trouble with the server behind it.
+    The certificate of an HTTPS proxy is verified with the roots for the servers and with the system's roots. Raises
+    ProxyUnusable for errors that need a configuration change, httpx.ProxyError for other errors of the proxy, and
+    httpx.TransportError for errors of the server behind the proxy.
     """
 
     def __init__(self, proxy: Proxy, tls: ssl.SSLContext, limits: httpx.Limits) -> None:
         self._proxy = proxy
-        to_proxy = httpx.Proxy(proxy.url, ssl_context=_for_proxy(tls) if proxy.url.startswith("https:") else None)
-        self._wire = httpx.AsyncHTTPTransport(verify=tls, proxy=to_proxy, trust_env=False, limits=limits)
+        proxy_tls = _for_proxy(tls) if proxy.url.startswith("https:") else None
+        httpx_proxy = httpx.Proxy(proxy.url, ssl_context=proxy_tls)
+        self._wire = httpx.AsyncHTTPTransport(verify=tls, proxy=httpx_proxy, trust_env=False, limits=limits)
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request."""
@@ -95,8 +99,8 @@ class ThroughProxy(httpx.AsyncBaseTransport):
         try:
             response = await self._wire.handle_async_request(request)
         except httpx.TransportError as error:
-            trouble = attempt.explained(error)
-            if trouble is None:
+            proxy_error = attempt.explained(error)
+            if proxy_error is None:
                 if isinstance(error, httpx.NetworkError):
                     raise type(error)(_reason(error)) from error
                 raise
@@ -106,11 +110,12 @@ class ThroughProxy(httpx.AsyncBaseTransport):
                     response.extensions[DOUBT] = attempt.doubt()
                 return response
             await response.aclose()
-            trouble = attempt.refusal(response.status_code)
+            proxy_error = attempt.refusal(response.status_code)
         finally:
             attempt.end_turn()
-        # Raised here, so that nothing takes the proxy's certificate for the server's, which is in the original error.
-        raise trouble
+        # Raised outside the handler, so that the proxy's certificate in the original error is not taken for the
+        # server's.
+        raise proxy_error
 
     async def aclose(self) -> None:
         """Close the idle connections."""
@@ -118,23 +123,24 @@ class ThroughProxy(httpx.AsyncBaseTransport):
 
 
 class _Attempt:
-    """One request, which may need a new connection to the proxy. httpx tells `follow` what it does."""
+    """Tracks one request, which may need a new connection to the proxy, through httpx's trace events."""
 
     def __init__(self, proxy: Proxy, url: httpx.URL) -> None:
-        self._proxy, self._url = proxy, url
+        self._proxy = proxy
+        self._url = url
         self._password = _password(proxy.url) if proxy.has_password else None
-        self._at_proxy = False  # a connection has begun, and the proxy has not answered yet
+        self._at_proxy = False  # connecting has started, and the proxy has not responded yet
 
     async def follow(self, event: str, info: dict[str, Any]) -> None:
-        """Wait before a new connection until it is known what the proxy thinks of the password."""
+        """Delay a new connection until the password may be sent, and record the proxy's authentication result."""
         if event == "connection.connect_tcp.started":
             self._at_proxy = True
             await self._take_turn()
         elif event == "http11.receive_response_headers.complete" and self._at_proxy:
             self._at_proxy = False
             if self._password is not None:
-                refused = info["return_value"][1] == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED
-                self._password.judged(accepted=not refused)
+                is_rejected = info["return_value"][1] == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED
+                self._password.judged(accepted=not is_rejected)
             self.end_turn()
 
     async def _take_turn(self) -> None:
@@ -149,12 +155,12 @@ class _Attempt:
             raise self.refusal(HTTPStatus.PROXY_AUTHENTICATION_REQUIRED)
 
     def end_turn(self) -> None:
-        """Let others connect."""
+        """Let other requests connect to the proxy, if the current task holds the lock."""
         if self._password is not None and self._password.turn.statistics().owner is trio.lowlevel.current_task():
             self._password.turn.release()
 
     def explained(self, error: httpx.TransportError) -> httpx.ProxyError | None:
-        """Return the proxy's part in an error; None if it has none."""
+        """Return the proxy error that explains a transport error, or None if the proxy is not at fault."""
         if isinstance(error, ProxyUnusable | httpx.LocalProtocolError):
             return None
         if isinstance(error, httpx.ProxyError):
@@ -164,7 +170,8 @@ class _Attempt:
         # Without a tunnel, the server may have received the request once there was a connection.
         if not self._at_proxy or not (self._url.scheme == "https" or isinstance(error, _UNCONNECTED)):
             return None
-        if (untrusted := distrust(error)) is not None:
+        untrusted = distrust(error)
+        if untrusted is not None:
             remedy = remedy_for(untrusted, f"{BY_SYSTEM}, or to the file with roots that is set for this connection")
             return self._final(f"whose TLS certificate is not trusted ({untrusted.verify_message}){remedy}")
         if isinstance(error, httpx.TimeoutException):
@@ -172,28 +179,30 @@ class _Attempt:
         return self._passing(f"which can't be reached: {_reason(error)}")
 
     def refusal(self, status: int) -> httpx.ProxyError:
-        """Return what a status of the proxy's own means."""
-        host, port = self._url.host, self._url.port or 443
-        said = f"{status} {HTTPStatus(status).phrase}" if status in _KNOWN else str(status)
+        """Return the error for an HTTP status that the proxy itself has sent."""
+        host = self._url.host
+        port = self._url.port or 443
+        status_text = f"{status} {HTTPStatus(status).phrase}" if status in _KNOWN else str(status)
         if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             if self._password is None:
                 return self._final(
-                    f"which requires a user name and password ({said}): add them to the proxy URL, as in "
+                    f"which requires a user name and password ({status_text}): add them to the proxy URL, as in "
                     "http://user:password@…"
                 )
-            care = "to avoid an account lockout, the same credentials are retried at most once an hour"
+            lockout_note = "to avoid an account lockout, the same credentials are retried at most once an hour"
             return self._final(
-                f"which rejects the user name and password ({said}): correct them in the proxy URL; {care}"
+                f"which rejects the user name and password ({status_text}): correct them in the proxy URL; "
+                f"{lockout_note}"
             )
         remedy = f"list {host} in {self._proxy.exceptions} if it can be reached directly"
         if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in _TRANSIENT:
-            return self._passing(f"which can't reach {host}:{port} ({said}); {remedy}")
+            return self._passing(f"which can't reach {host}:{port} ({status_text}); {remedy}")
         return self._final(
-            f"which denies access to {host}:{port} ({said}): allow this destination on the proxy, or {remedy}"
+            f"which denies access to {host}:{port} ({status_text}): allow this destination on the proxy, or {remedy}"
         )
 
     def doubt(self) -> str:
-        """Return what to say if a response is not what the server gives."""
+        """Return the hint to show if a response is unexpected, and may come from the proxy instead of the server."""
         remedy = f"list {self._url.host} in {self._proxy.exceptions} if it can be reached directly"
         return (
             f"{self._proxy.variable} specifies the proxy {self._proxy.place}, which may have answered itself; {remedy}"
@@ -211,17 +220,19 @@ _UNCONNECTED = (httpx.ConnectError, httpx.ConnectTimeout)
 
 
 def _reason(error: httpx.TransportError) -> str:
-    """Return why a connection failed, which httpx leaves out: errors of direct connections say it."""
+    """Return why a connection failed. httpx omits the reason, which errors of direct connections include."""
     return reason(next((cause for cause in causes(error) if isinstance(cause, OSError)), error))
 
 
 def _for_proxy(tls: ssl.SSLContext) -> ssl.SSLContext:
     """Return a context that trusts the system's roots, and those of the context for the servers behind the proxy."""
 
-    def with_its_roots() -> ssl.SSLContext:
+    def create_context_with_server_roots() -> ssl.SSLContext:
         context = client_tls()
-        if roots := tls.get_ca_certs(binary_form=True):
+        roots = tls.get_ca_certs(binary_form=True)
+        if roots:
             context.load_verify_locations(cadata=b"".join(roots))
         return context
 
-    return FollowedTrust(with_its_roots, *(tls.files if isinstance(tls, FollowedTrust) else ()))
+    ca_files = tls.files if isinstance(tls, FollowedTrust) else ()
+    return FollowedTrust(create_context_with_server_roots, *ca_files)

@@ -1,4 +1,4 @@
-"""How certificates of other programs are judged: alike with every Python, and by the files with CAs as they are now."""
+"""Creates TLS contexts that verify alike on all Python versions, and that reload changed CA bundles."""
 
 from __future__ import annotations
 
@@ -28,46 +28,48 @@ def client_tls(roots: str | Path | None = None) -> ssl.SSLContext:
 
 
 def any_server() -> ssl.SSLContext:
-    """Return a context for connections to servers that need not prove who they are."""
+    """Return a client context that does not verify the server's certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 
 def server_tls() -> ssl.SSLContext:
-    """Return a context for a server, which still has no certificate."""
+    """Return a server context without a certificate."""
     return alike(ssl.create_default_context(ssl.Purpose.CLIENT_AUTH))
 
 
 def alike(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Return the context, once it trusts whatever is in its files of roots.
+    """Make a context trust every certificate in its CA bundles on all Python versions, and return the context.
 
-    From Python 3.13 on, a context refuses the certificates of many older private CAs, which lack an authority key
-    identifier; before that, it refuses an intermediate CA as the root.
+    By default, Python 3.13 and later reject the certificates of many older private CAs, which lack an authority key
+    identifier. Earlier versions reject an intermediate CA as the trust anchor.
     """
     context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
     return context
 
 
 def state_of_trust(*names: str | Path | None) -> tuple[object, ...]:
-    """Return what changes with the CAs that this system trusts, and with these files."""
-    system = ssl.get_default_verify_paths()
-    return state_of_files(system.cafile, system.capath, *names)
+    """Return a value that changes when the system's trusted CAs or any of the given files change."""
+    system_paths = ssl.get_default_verify_paths()
+    return state_of_files(system_paths.cafile, system_paths.capath, *names)
 
 
 class FollowedTrust(ssl.SSLContext):
-    """A context for connections to servers that is made anew for the next one when a file with roots has changed.
+    """A client context that is rebuilt for the next connection when a CA bundle has changed.
 
-    `make` is called for that, and may raise OSError or ConfigInvalid: then the trust from before stays, at first in
-    nobody. `server_name` is that in the servers' certificates, if it is not the one in the URL.
+    `create_context` builds the context. If it raises OSError or ConfigInvalid, the previous context stays in use, which
+    initially trusts no CA. `server_name` is the name in the servers' certificates, if that differs from the URL's host.
     """
 
     def __new__(cls, _make: Callable[[], ssl.SSLContext], *_files: str | Path, **_named: str) -> FollowedTrust:
-        """Return a context that has nothing by itself."""
+        """Return an empty context. Connections use the context that `create_context` builds."""
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, make: Callable[[], ssl.SSLContext], *files: str | Path, server_name: str = "") -> None:
-        self._make, self.files = make, files
+        self._make = make
+        self.files = files
         self._named = {"server_hostname": server_name} if server_name else {}
         self._protocols: Sequence[str] = ()
         self._state: tuple[object, ...] = ()
@@ -86,7 +88,7 @@ class FollowedTrust(ssl.SSLContext):
         return self._latest
 
     def shown(self) -> bytes:
-        """Return the certificate (PEM) of the server at the end of the newest connection, once that is established."""
+        """Return the server certificate (PEM) of the newest connection. Empty until that connection is established."""
         with suppress(AttributeError, ValueError):
             return ssl.DER_cert_to_PEM_cert(self._latest.getpeercert(binary_form=True) or b"").encode()
         return b""
@@ -97,14 +99,14 @@ class FollowedTrust(ssl.SSLContext):
         return self._made.get_ca_certs(binary_form)
 
     def _follow(self) -> None:
-        state = state_of_trust(*self.files)
-        if state == self._state:
+        fingerprint = state_of_trust(*self.files)
+        if fingerprint == self._state:
             return
-        self._state = state
+        self._state = fingerprint
         try:
-            made = self._make()
+            context = self._make()
         except (OSError, ConfigInvalid) as error:
-            import structlog  # noqa: PLC0415 `-health` runs every few seconds, and needs the rest of this
+            import structlog  # noqa: PLC0415 imported late, because `-health` loads this module every few seconds
 
             log = structlog.get_logger(__name__)
             log.error(
@@ -114,5 +116,5 @@ class FollowedTrust(ssl.SSLContext):
             )
             return
         if self._protocols:
-            made.set_alpn_protocols(self._protocols)
-        self._made = made
+            context.set_alpn_protocols(self._protocols)
+        self._made = context

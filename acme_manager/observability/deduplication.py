@@ -10,7 +10,7 @@ from structlog.typing import FilteringBoundLogger
 
 @attrs.define(eq=False, repr=False)
 class Told:
-    """Logs why something fails as often as the reason changes, and once that it works again."""
+    """Logs a failure whenever its reason changes, and logs the recovery once."""
 
     _log: FilteringBoundLogger
     _event: str
@@ -18,13 +18,14 @@ class Told:
     reason: str = attrs.field(default="", init=False)
 
     def say(self, error: Exception, **facts: object) -> None:
-        """Log an error, unless it is the same as before."""
-        if self.reason != (reason := str(error)):
+        """Log an error, unless its message is the same as the previous one."""
+        reason = str(error)
+        if self.reason != reason:
             self.reason = reason
             self._log.log(self._level, self._event, error=error, **facts)
 
     def over(self) -> None:
-        """Log that it works, if it did not."""
+        """Log the recovery, if a failure was logged before."""
         if self.reason:
             self._log.info("recovered from an earlier failure", after=self._event, over=True)
             self.reason = ""

@@ -1,14 +1,15 @@
-"""Logging: one pipeline for our own events and the log records of libraries, as logfmt or JSON, one write per line.
+"""Formats this program's log events and the log records of libraries as logfmt or JSON, with one write per line.
 
-A line starts with `ts` (UTC, RFC 3339), `caller`, `level` and `msg`, as in the Go original; an exception is one more
-field. Values are masked if their key is that of a secret, and so is a header that a library complains about: a safety
-net, not a licence to log secrets.
+A line starts with `ts` (UTC, RFC 3339), `caller`, `level` and `msg`, as in the Go original. An exception is an
+additional field. Values are masked if their key names a secret, and so is an HTTP header in a library's error message.
+This is a safety net, not a licence to log secrets.
 
-Warnings and errors are also remembered, so that people hear of those that nothing else tells them
-(observability/recent_warnings.py). A line about something that is told elsewhere names its key in the runbook, as
-`told="storage"`, or has the error itself, if something is unavailable. `row` only says what helps. A line with
-`over=True` ends what its module has warned of.
-None of these fields is written.
+Warnings and errors are also remembered, so that operators are alerted to those that no other alert covers
+(observability/recent_warnings.py). Three keywords control this, and are never written to the log:
+
+- `told="storage"`: another alert, with this runbook key, covers the line. An Unavailable error has the same effect.
+- `row`: the runbook key of the advice for the line. It has no other effect.
+- `over=True`: clears the earlier warnings of the calling module.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING
 _NAMES = {"warning": "warn", "critical": "error", "exception": "error"}
 _PRIORITIES = {"debug": "<7>", "info": "<6>", "warn": "<4>", "error": "<3>"}  # sd-daemon(3)
 _SENTENCE_PREFIXES = {"warn": "Warning: ", "error": "Error: "}
-_CHATTY = ("httpx", "httpcore", "urllib3", "hvac", "hypercorn.access", "quart.serving")  # they log every request
+_CHATTY = ("httpx", "httpcore", "urllib3", "hvac", "hypercorn.access", "quart.serving")
 _SECRETS = frozenset(
     {
         "api_key", "authorization", "bearer", "client_token", "hmac", "key_authorization", "passphrase", "password",
@@ -42,7 +43,7 @@ _SECRETS = frozenset(
     }
 )  # fmt: skip
 _MASK = "***"
-# What h11, http.client and requests say about a header that they can't send or read.
+# Matches the errors of h11, http.client and requests about a header that they can't send or read.
 _HEADER = re.compile(r"""(header (?:value|line):? )(?:bytearray\()?b?(['"])(?:\\.|(?!\2)[^\\])*\2""")
 _FIRST = ("ts", "caller", "level", "msg")
 _UNTOLD = frozenset({*_FIRST, "request_id", "retry_in"})
@@ -56,59 +57,69 @@ def configure(level: str, format: str, stream: BinaryIO | None = None, *, senten
     """Send all log output to a stream, by default standard output.
 
     `level` is debug, info, warn or error; anything else means info. `format` json means JSON; anything else means
-    logfmt. systemd's journal is told the level of each line, too, for `journalctl -p`. With `sentences`, lines are
-    written for a person at a terminal instead, whatever the format.
+    logfmt. Lines for systemd's journal are prefixed with their priority, for `journalctl -p`. With `sentences`, lines
+    are formatted for a person at a terminal instead, regardless of the format.
     """
     threshold = _LEVELS.get(level.lower(), logging.INFO)
-    least = min(threshold, logging.INFO)  # `memory` hears more than the log has
+    capture_level = min(threshold, logging.INFO)  # `recent_warnings` also needs lines that aren't written
     target = stream or sys.stdout.buffer
     record_format = _json if format == "json" else _logfmt
     render = _sentence if sentences else record_format
     priorities = _PRIORITIES if _is_journal(target) else {}
 
-    def to_line(_: Any, __: str, fields: Fields) -> bytes:
-        known = fields.pop("told", "") or any(isinstance(value, Unavailable) for value in fields.values())
-        over, row, ordered = fields.pop("over", False), fields.pop("row", "log"), _ordered(fields)
-        at, caller, level, text, *_others = ordered.values()
-        if over:
+    def record_and_render_line(_: Any, __: str, fields: Fields) -> bytes:
+        is_alerted_elsewhere = fields.pop("told", "") or any(
+            isinstance(value, Unavailable) for value in fields.values()
+        )
+        is_resolved = fields.pop("over", False)
+        runbook_key = fields.pop("row", "log")
+        ordered = _ordered(fields)
+        timestamp, caller, level, text, *_others = ordered.values()
+        if is_resolved:
             memory.forget(caller)
         if _LEVELS.get(level, 0) >= logging.WARNING:
             memory.note(
-                datetime.fromisoformat(at), caller, level, str(text), _about(ordered), known=bool(known), row=row
+                datetime.fromisoformat(timestamp),
+                caller,
+                level,
+                str(text),
+                _about(ordered),
+                known=bool(is_alerted_elsewhere),
+                row=runbook_key,
             )
         if _LEVELS.get(level, threshold) < threshold:
             return b""
         return f"{priorities.get(ordered['level'], '')}{render(ordered)}\n".encode(errors="backslashreplace")
 
-    shared: list[Processor] = [
+    shared_processors: list[Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="ts"),
         structlog.processors.format_exc_info,
         _mask,
-        to_line,
+        record_and_render_line,
     ]
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
             _add_caller,
-            *shared,
+            *shared_processors,
         ],
-        wrapper_class=structlog.make_filtering_bound_logger(least),
+        wrapper_class=structlog.make_filtering_bound_logger(capture_level),
         logger_factory=lambda name="", *_: _Output(target, name),
         cache_logger_on_first_use=True,
     )
     root = logging.getLogger()
-    root.handlers = [_Records(shared, _Output(target).write)]
+    root.handlers = [_Records(shared_processors, _Output(target).write)]
     root.setLevel(min(threshold, logging.WARNING))
     for name in _CHATTY:
         logging.getLogger(name).setLevel(max(threshold, logging.WARNING))
 
 
 def log_complaints(log: FilteringBoundLogger, error: ConfigInvalid) -> None:
-    """Log why the configuration can't be used, one line for each reason."""
+    """Log each validation error of an invalid configuration on its own line."""
     source = error.source if error.in_file or "FLAGS" not in os.environ else f"{error.source} (FLAGS in /etc/default)"
-    for one in error.complaints:
-        log.error("invalid configuration", source=source, where=one.where, err=one.message)
+    for validation_error in error.complaints:
+        log.error("invalid configuration", source=source, where=validation_error.where, err=validation_error.message)
 
 
 def _is_journal(stream: BinaryIO) -> bool:
@@ -121,7 +132,7 @@ def _is_journal(stream: BinaryIO) -> bool:
 
 
 class _Output:
-    """Writes lines. Lines that can't be written are lost, because a server must not stop when its log does."""
+    """Writes log lines to a stream. Write errors are ignored, because a server must not stop when its log fails."""
 
     def __init__(self, stream: BinaryIO, name: str = "") -> None:
         self._stream = stream
@@ -140,7 +151,8 @@ class _Records(logging.Handler):
 
     def __init__(self, processors: list[Processor], write: Callable[[bytes], None]) -> None:
         super().__init__()
-        self._processors, self._write = processors, write
+        self._processors = processors
+        self._write = write
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -151,15 +163,15 @@ class _Records(logging.Handler):
             }
             if record.exc_info:
                 line["exc_info"] = record.exc_info
-            for process in self._processors:
-                line = process(None, record.levelname.lower(), line)
+            for processor in self._processors:
+                line = processor(None, record.levelname.lower(), line)
             self._write(line)
-        except Exception:  # noqa: BLE001 failing to log must not interrupt what is being logged
+        except Exception:  # noqa: BLE001 a logging failure must not interrupt the caller
             self.handleError(record)
 
 
 def _add_caller(logger: _Output, _: str, fields: Fields) -> Fields:
-    """Add the module that logs. Finding the line too would walk the stack, and cost as much as all the rest."""
+    """Add the name of the logging module. Finding the line number too would walk the stack, and double the cost."""
     fields["caller"] = logger.caller
     return fields
 
@@ -167,14 +179,14 @@ def _add_caller(logger: _Output, _: str, fields: Fields) -> Fields:
 def _ordered(fields: Fields) -> Fields:
     """Rename structlog's fields to ours, and put the fixed ones first."""
     level = fields.pop("level", "info")
-    first = (fields.pop("ts", ""), fields.pop("caller", ""), _NAMES.get(level, level), fields.pop("event", ""))
-    return {**dict(zip(_FIRST, first, strict=True)), **fields}
+    leading_values = (fields.pop("ts", ""), fields.pop("caller", ""), _NAMES.get(level, level), fields.pop("event", ""))
+    return {**dict(zip(_FIRST, leading_values, strict=True)), **fields}
 
 
 def _about(fields: Fields) -> str:
-    """Return the other fields in words for people; of several lines, such as a traceback, the last."""
-    about = {key: _plain(value).strip().split("\n")[-1] for key, value in fields.items() if key not in _UNTOLD}
-    return "; ".join(f"{key}: {text}" for key, text in about.items() if text)
+    """Format the non-standard fields for people. A multi-line value, such as a traceback, is cut to its last line."""
+    details = {key: _plain(value).strip().split("\n")[-1] for key, value in fields.items() if key not in _UNTOLD}
+    return "; ".join(f"{key}: {text}" for key, text in details.items() if text)
 
 
 def _mask(_: Any, __: str, fields: Mapping[Any, Any]) -> Fields:
@@ -184,8 +196,8 @@ def _mask(_: Any, __: str, fields: Mapping[Any, Any]) -> Fields:
 def _safe(value: Any) -> Any:
     if isinstance(value, dict):
         return _mask(None, "", value)
-    told = isinstance(value, str | Exception) and "header " in str(value)
-    return _HEADER.sub(rf"\1{_MASK}", str(value)) if told else value
+    may_contain_header = isinstance(value, str | Exception) and "header " in str(value)
+    return _HEADER.sub(rf"\1{_MASK}", str(value)) if may_contain_header else value
 
 
 @lru_cache(1024)  # there are few keys, but many lines

@@ -1,4 +1,4 @@
-"""The metrics registry of a process, and what it can report before anything runs.
+"""Creates the metrics registry of a process, with the process and build metrics.
 
 Every subsystem has one class that registers all its metrics, named `acme_manager_…`, on the registry it is given.
 """
@@ -35,27 +35,25 @@ def new_registry(program: str) -> CollectorRegistry:
     GCCollector(registry=registry)
     registry.register(memory.lines)
     # The label names are those of the Go original, because dashboards join on them.
-    known = build()
-    facts = {
-        "version": known.version,
-        "revision": known.revision,
-        "branch": known.branch,
+    build_info = build()
+    labels = {
+        "version": build_info.version,
+        "revision": build_info.revision,
+        "branch": build_info.branch,
         "tags": "",
         "goversion": f"python{platform.python_version()}",
         "goos": sys.platform,
         "goarch": _MACHINES.get(platform.machine(), platform.machine()),
     }
-    for name in (
-        "build_info",
-        f"{program}_build_info",
-    ):  # for dashboards of earlier and of later versions of the Go original
-        info = Gauge(f"{PREFIX}_{name}", "Version and platform of the program; always 1", facts, registry=registry)
-        info.labels(**facts).set(1)
+    # Dashboards for earlier and later versions of the Go original use different names.
+    for name in ("build_info", f"{program}_build_info"):
+        gauge = Gauge(f"{PREFIX}_{name}", "Version and platform of the program; always 1", labels, registry=registry)
+        gauge.labels(**labels).set(1)
     return registry
 
 
 def from_zero(counter: Counter, *labels: Iterable[str]) -> Counter:
-    """Have a counter start at 0 for these values of its labels: of others, Prometheus can't see the first increase."""
+    """Start a counter at 0 for each combination of label values, so that Prometheus sees the first increase."""
     for values in product(*labels):
         counter.labels(*values)
     return counter
@@ -69,7 +67,9 @@ class ExactCounter(Collector):
     """
 
     def __init__(self, name: str, help: str, registry: CollectorRegistry) -> None:
-        self._name, self._help, self._count = name, help, 0
+        self._name = name
+        self._help = help
+        self._count = 0
         registry.register(self)
 
     def inc(self) -> None:

@@ -1,7 +1,7 @@
-"""What a process has warned of lately in its log: nobody reads all logs, and some things are only there.
+"""Remembers the recent warnings and errors in this process's log, because some problems appear only there.
 
-An error counts for a day. A warning that comes once has passed; if it comes again and again, it counts until it stays
-away. What people learn of elsewhere never does.
+An error raises an alert for a day. A single warning raises none; a recurring warning raises an alert until it stops
+recurring. A line that another alert covers never raises its own.
 """
 
 from __future__ import annotations
@@ -12,17 +12,19 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from prometheus_client import Counter
 
-_MOST = 50  # lines that are remembered
-_LONGEST = 300  # characters of each text
-_LASTING, _APART, _DAY = timedelta(minutes=10), timedelta(hours=2), timedelta(days=1)
+_MOST = 50
+_LONGEST = 300
+_LASTING = timedelta(minutes=10)
+_APART = timedelta(hours=2)
+_DAY = timedelta(days=1)
 _NEVER = datetime.min.replace(tzinfo=UTC)
 
 
 class Warned(msgspec.Struct, kw_only=True):
-    """A warning or an error, with its latest fields in words.
+    """A logged warning or error, with the number of its occurrences.
 
-    `pause` is the longest time between two, in seconds. With `known`, people learn of it elsewhere. `row` is its key
-    in the runbook.
+    `about` has the fields of the latest occurrence as text. `pause` is the longest interval between two occurrences, in
+    seconds. `known` means that another alert covers the warning. `row` is the runbook key.
     """
 
     caller: str
@@ -38,31 +40,33 @@ class Warned(msgspec.Struct, kw_only=True):
 
     @property
     def goes_on(self) -> bool:
-        """Whether it comes again and again, so that its absence shows when it is over."""
+        """Whether the warning recurs regularly, so that its absence shows that the problem is resolved."""
         return self.times > 2 and self.last - self.first >= _LASTING
 
     @property
     def until(self) -> datetime:
-        """Until when it counts, if it doesn't come again."""
+        """The time at which the alert for this warning ends, unless the warning recurs."""
         if self.known or not (self.goes_on or self.level == "error"):
             return _NEVER
-        return self.last + (max(_LASTING, timedelta(seconds=3 * self.pause)) if self.goes_on else _DAY)
+        if self.goes_on:
+            return self.last + max(_LASTING, timedelta(seconds=3 * self.pause))
+        return self.last + _DAY
 
 
 class Memory:
-    """All of it. Threads may log, too: so nothing iterates over what they change."""
+    """The recent warnings and errors of this process. Threads may log too, so methods iterate only over copies."""
 
     def __init__(self) -> None:
-        help = "Warnings and errors in the log that no other alert covers, by level and source"
-        self.lines = Counter("acme_manager_log_warnings", help, ["level", "caller"], registry=None)
+        help_text = "Warnings and errors in the log that no other alert covers, by level and source"
+        self.lines = Counter("acme_manager_log_warnings", help_text, ["level", "caller"], registry=None)
         self._known: dict[tuple[str, str], Warned] = {}
 
     def latest(self) -> Sequence[Warned]:
-        """Return what it was, the latest first."""
+        """Return the remembered warnings, newest first."""
         return tuple(self._known.values())[::-1]
 
     def forget(self, caller: str = "") -> None:
-        """Forget all of it, or that of one caller: what is still wrong will be said again."""
+        """Forget all warnings, or those of one caller. A problem that persists will be logged again."""
         for key in list(self._known):
             if caller in {"", key[0]}:
                 self._known.pop(key, None)
@@ -70,14 +74,18 @@ class Memory:
     def note(
         self, at: datetime, caller: str, level: str, text: str, about: str, *, known: bool, row: str = "log"
     ) -> None:
-        """Remember a line. After hours of silence, it begins anew."""
+        """Record a log line. After two hours without an occurrence, its count restarts."""
         key = caller, _brief(text)
-        one = self._known.pop(key, None)
-        if one is None or at - one.last > _APART:
-            one = Warned(caller=caller, level=level, text=key[1], first=at, last=at)
-        one.pause, one.last, one.times = max(one.pause, (at - one.last).total_seconds()), at, one.times + 1
-        one.about, one.known, one.row = _brief(about), known, row
-        self._known[key] = one  # as the last
+        warning = self._known.pop(key, None)
+        if warning is None or at - warning.last > _APART:
+            warning = Warned(caller=caller, level=level, text=key[1], first=at, last=at)
+        warning.pause = max(warning.pause, (at - warning.last).total_seconds())
+        warning.last = at
+        warning.times += 1
+        warning.about = _brief(about)
+        warning.known = known
+        warning.row = row
+        self._known[key] = warning  # inserted last, as the newest
         if not known:
             self.lines.labels(level, caller).inc()
         for oldest in list(self._known)[:-_MOST]:
@@ -85,9 +93,9 @@ class Memory:
 
 
 def _brief(text: str) -> str:
-    """Return the beginning of a text, without what can't be sent to other nodes, such as bytes of a file's name."""
-    shown = text if len(text) <= _LONGEST else f"{text[: _LONGEST - 1]}…"
-    return "".join(one if one.isprintable() else "?" for one in shown)
+    """Truncate a text, and replace characters that can't be sent to other nodes, such as raw bytes of a file name."""
+    truncated = text if len(text) <= _LONGEST else f"{text[: _LONGEST - 1]}…"
+    return "".join(character if character.isprintable() else "?" for character in truncated)
 
 
 memory = Memory()

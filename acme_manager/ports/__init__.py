@@ -1,5 +1,5 @@
 """The contracts between ACME Manager and the outside world (ports).
 
-Each port has an adapter for the real thing, and one for tests in tests/fakes; one suite in tests/contracts runs against
-both. Adapters translate foreign exceptions into those of errors.py.
+Each port has a production adapter, and a fake in tests/fakes. One suite in tests/contracts runs against both. Adapters
+translate foreign exceptions into the errors of errors.py.
 """

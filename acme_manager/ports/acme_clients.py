@@ -16,4 +16,4 @@ class AcmeClients(Protocol):
         """Return the owner of an account, or an empty string if the account has none."""
 
     def is_client_lost(self, order_id: str) -> bool:
-        """Return whether the client of an order is no longer connected to any node. Only the leader may ask."""
+        """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""

@@ -23,14 +23,14 @@ class Challenge:
     account: str = ""  # URL of our account
     wildcard: bool = False  # whether it must also prove the names one label below
     issuers: tuple[str, ...] = ()  # the names that identify the CA in DNS; dns-persist-01 only
-    url: str = ""  # where the CA is told that it is in place
-    authorization: str = ""  # URL of the authorization that it is to complete
-    answered: bool = False  # the CA has been told, and is validating
-    problem: Problem | None = None  # what the CA has looked for in vain
+    url: str = ""  # URL at which the CA is asked to validate the challenge
+    authorization: str = ""  # URL of the authorization that the challenge completes
+    answered: bool = False  # validation was requested, and is in progress
+    problem: Problem | None = None  # the error of the CA's last failed validation attempt
 
 
 Trace = Mapping[str, str]
-"""What a presented challenge leaves behind, as text that can be stored: enough to remove it after a crash."""
+"""A storable description of a presented challenge, sufficient to remove the challenge after a crash."""
 
 
 class Solver(Protocol):
@@ -38,20 +38,20 @@ class Solver(Protocol):
 
     @property
     def type(self) -> str:
-        """The challenge type that it solves: `dns-01`, `http-01`."""
+        """The challenge type that this solver handles, such as `dns-01` or `http-01`."""
 
     async def plan(self, challenges: Sequence[Challenge]) -> Sequence[Trace]:
-        """Return what `presented` will leave behind, without presenting anything yet. Raises ChallengeFailed."""
+        """Return the records that `present` will create, without presenting anything. Raises ChallengeFailed."""
 
     def presented(self, traces: Sequence[Trace]) -> AbstractAsyncContextManager[Sequence[Trace]]:
-        """Present challenges and wait until the CA can see them; always remove them when the block ends.
+        """Present challenges and wait until the CA can see them. They are always removed when the block ends.
 
-        Yields the traces of those for which there is no room yet: present them once the CA has validated the others.
-        Raises ChallengeFailed on entry. A failed removal is logged and counted, not raised.
+        Yields the records that don't fit yet: present these once the CA has validated the others. Raises
+        ChallengeFailed on entry. A failed removal is logged and counted, not raised.
         """
 
     async def remove(self, traces: Sequence[Trace]) -> None:
-        """Remove what an earlier process may have left behind, if anything. Raises ChallengeFailed."""
+        """Remove challenges that an earlier process may have left behind. Raises ChallengeFailed."""
 
 
 class DnsProvider(Protocol):
@@ -61,7 +61,7 @@ class DnsProvider(Protocol):
     """
 
     async def put_txt(self, name: str, value: str) -> None:
-        """Add a value."""
+        """Add a TXT value to a name."""
 
     async def remove_txt(self, name: str, value: str) -> None:
         """Remove a value. A missing value is not an error."""

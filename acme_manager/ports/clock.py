@@ -13,7 +13,8 @@ class Clock(Protocol):
         """Return the current time, timezone-aware, in UTC. It may be wrong, and corrected a minute later."""
 
     def passed(self) -> datetime:
-        """Return a time that has certainly passed, about a day ago: only what ended before that may be destroyed.
+        """Return a time, about a day ago, that has certainly passed even if the clock is wrong.
 
-        It is the start of 1970 until the process has run for a day.
+        Only data that expired before this time may be destroyed. The result is the start of 1970 until the process has
+        run for a day.
         """

@@ -46,7 +46,7 @@ class OrderRequest:
 
 
 class PlacedOrder(msgspec.Struct, frozen=True):
-    """What must be stored about an order to resume it, or to clean up after it."""
+    """The stored data that is needed to resume an order, or to clean up after it."""
 
     url: str
     traces: tuple[Trace, ...] = ()
@@ -69,11 +69,11 @@ class RenewalInfo(msgspec.Struct, frozen=True, kw_only=True):
     start: datetime
     end: datetime
     explanation: str = ""  # URL of a page for people; empty if the CA gives none
-    ask_again: float  # seconds, clamped to sensible limits
+    ask_again: float  # seconds until the next poll, clamped to sensible limits
 
 
 class IssuerFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a CA says about itself in its directory (RFC 8555 section 7.1.1), and our account there."""
+    """The metadata in a CA's directory (RFC 8555 section 7.1.1), and the URL of our account at the CA."""
 
     caa_identities: tuple[str, ...] = ()
     profiles: Mapping[str, str] = {}  # name to description; empty if the CA has none
@@ -90,74 +90,75 @@ class Trust(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     roots: str
-    revoked: str  # a list of what was revoked for each of its CAs
+    revoked: str  # one CRL for each CA certificate
 
 
 class Issuer(Protocol):
-    """A CA with our account there, which all nodes share through storage.
+    """A CA and our account at that CA, which all nodes share through storage.
 
     Raises only IssuanceFailed (with the CA's problem document), IssuerRateLimited, IssuerUnavailable and, if the
-    account has to be read or written and can't be, StorageUnavailable and StorageDenied. Once the account is known,
+    account has to be read or written and can't be, StorageUnavailable and StorageDenied. Once the account is loaded,
     storage is needed only if the CA rejects the account.
 
-    An order takes these steps: `place` or `find`, `challenges`, `answer`, `look` until the names are valid, `finalize`,
-    `look` until there is a certificate, `download`. Each can be repeated, by another process too. Those that return an
-    order raise IssuanceFailed with the CA's reasons if it can't succeed any more.
+    An order takes these steps: `place_order` or `find_order`, `get_pending_challenges`, `answer_challenges`,
+    `poll_order` until the names are valid, `finalize_order`, `poll_order` until there is a certificate, and
+    `download_certificate`. Each step can be repeated, also by another process. The steps that return an order raise
+    IssuanceFailed with the CA's reasons if the order can no longer succeed.
 
-    A CA that is busy or away is asked again, but not after `until`, a monotonic time: callers cancel what takes longer,
-    and would not learn why.
+    Requests to a busy or unreachable CA are retried, but not after `deadline`, a monotonic time. Callers cancel slower
+    calls, and would then not learn the reason.
     """
 
     @property
     def at_once(self) -> int:
-        """How many orders the CA works on at once: up to `max_orders`, as far as it takes them."""
+        """The current limit of concurrent orders: `max_orders`, or less if the CA accepts fewer."""
 
     def slot(self) -> AbstractAsyncContextManager[object]:
-        """Wait for a free slot: the CA has `at_once` of them. Orders are placed inside this block.
+        """Wait for one of the `max_concurrent_orders` slots. Orders are placed inside this block.
 
-        Any task may leave it.
+        Any task may exit the block.
         """
 
     def counted(self) -> AbstractContextManager[None]:
         """Count the order that is carried out in this block, by its outcome."""
 
     async def place(self, request: OrderRequest, until: float) -> CaOrder:
-        """Place an order that no other certificate needs: CAs return a pending one again for the same names."""
+        """Place an order that no other certificate uses. CAs return the same pending order for the same names."""
 
     async def find(self, url: str, request: OrderRequest, until: float) -> CaOrder | None:
-        """Return an order that an earlier process has placed; None if it is of no use any more."""
+        """Return an order that an earlier process has placed, or None if the order is no longer usable."""
 
     def reserve(self, order: CaOrder) -> AbstractContextManager[None]:
-        """Keep an order for one certificate while the block runs, which is until the CA has the CSR."""
+        """Reserve an order for one certificate during the block, which lasts until the CA has the CSR."""
 
     def is_awaited(self, order: CaOrder) -> bool:
         """Return whether another certificate waits for a reserved order."""
 
     async def challenges(self, order: CaOrder, request: OrderRequest, type: str, until: float) -> Sequence[Challenge]:
-        """Return what is still to be proved, by challenges of that type. Raises OrderLost if that is impossible."""
+        """Return the order's unsolved challenges of a type. Raises OrderLost if they can't be solved with that type."""
 
     async def answer(self, order: CaOrder, challenges: Sequence[Challenge], until: float) -> CaOrder:
-        """Tell the CA that these are in place, again and again while it has looked in vain."""
+        """Ask the CA to validate the challenges, and ask again while its validation attempts fail."""
 
     async def look(self, order: CaOrder, until: float) -> CaOrder:
-        """Ask how far an order is."""
+        """Fetch the current status of an order."""
 
     async def finalize(self, order: CaOrder, request: OrderRequest, until: float) -> CaOrder:
-        """Send the CSR: a second time only if the CA has evidently not accepted it.
+        """Send the CSR. It is sent again only if the CA has evidently not accepted it.
 
         A private CA raises InvalidRequest for a CSR with other identities, and CertificateRejected.
         """
 
     async def download(self, order: CaOrder, request: OrderRequest, until: float) -> IssuedChain:
-        """Fetch the certificate, which has passed domain/validation.py. Raises OrderLost if it does not pass."""
+        """Fetch the certificate and validate it with domain/validation.py. Raises OrderLost if validation fails."""
 
     async def give_up(self, challenges: Sequence[Challenge]) -> None:
-        """Tell the CA that nobody will prove these. Raises no errors of the CA."""
+        """Tell the CA that the challenges will not be solved. Errors of the CA are ignored."""
 
     async def check(self, until: float = math.inf) -> None:
-        """Check that the CA responds and accepts our account; create the account if there is none yet.
+        """Check that the CA responds and accepts our account. Creates the account if there is none yet.
 
-        Raises DirectoryUnavailable if the CA could not even be asked about the account.
+        Raises AcmeDirectoryUnavailable if the check fails before the CA is asked about the account.
         """
 
     async def read_account(self) -> None:
@@ -166,10 +167,10 @@ class Issuer(Protocol):
     async def revoke(
         self, certificate: str, reason: int | None = None, *, private_key: str = "", until: float = math.inf
     ) -> bool:
-        """Revoke a PEM leaf, and return whether it was valid until then: not if it had been revoked, or has expired.
+        """Revoke a PEM leaf. Return False if the certificate was already revoked or has expired, and True otherwise.
 
-        The request is signed with the account's key, or with the certificate's own if `private_key` (PEM) is given (RFC
-        8555 section 7.6). `reason` is a code from RFC 5280 section 5.3.1.
+        The request is signed with the account's key, or with the certificate's own key if `private_key` (PEM) is given
+        (RFC 8555 section 7.6). `reason` is a code from RFC 5280 section 5.3.1.
         """
 
     async def renewal_info(self, certificate_id: str, until: float = math.inf) -> RenewalInfo | None:
@@ -179,7 +180,7 @@ class Issuer(Protocol):
         """
 
     async def facts(self, until: float = math.inf) -> IssuerFacts:
-        """Return what the CA says about itself; create the account if there is none yet."""
+        """Return the CA's directory metadata. Creates the account if there is none yet."""
 
     async def trust(self) -> Trust | None:
-        """Return what others need to judge its certificates; None for a CA that says so elsewhere."""
+        """Return the roots and CRLs that verify the CA's certificates, or None if the CA publishes them elsewhere."""

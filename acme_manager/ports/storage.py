@@ -40,29 +40,30 @@ class Storage(Protocol):
     """
 
     async def get(self, key: str, version: int | None = None) -> Versioned:
-        """Read the newest version, or the given one. The result has the version that was read.
+        """Read the newest version, or the given version. The result has the version that was read.
 
-        This process's own writes are never missing; those of other nodes may take a moment to show.
+        This process's own writes are always visible. Writes of other nodes may appear with a short delay.
         """
 
     async def get_current(self, key: str, *, recent: float = 0.0) -> Versioned:
-        """Read the newest version, whoever wrote it. Costs a write, so it also fails if storage only answers reads.
+        """Read the newest version, regardless of which node wrote it.
 
-        Use it before you conclude that something is gone which another node may have written. If what was the newest
-        version `recent` seconds ago will do, a write of this process since then saves that one.
+        This costs a write, so it also fails if storage only serves reads. Use it before concluding that a key is
+        missing which another node may have written. If data that is `max_age` seconds old is acceptable, any write by
+        this process within that time saves the extra write.
         """
 
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
         """Write a new version and return its number.
 
-        Raises StaleVersion unless `expected` is the newest; from then on, `get` shows the one that is.
+        Raises StaleVersion unless `expected` is the newest version. After that error, `get` returns the newest version.
         """
 
     async def delete(self, key: str) -> None:
         """Mark the newest version as deleted; it can be undeleted. A missing key is not an error."""
 
     async def undelete(self, key: str, version: int) -> None:
-        """Make a version readable that was marked as deleted. One that is missing or destroyed is not an error."""
+        """Restore a version that was marked as deleted. A missing or destroyed version is not an error."""
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         """Return the full path of every key below a prefix, at any depth, sorted.

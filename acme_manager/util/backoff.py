@@ -7,20 +7,20 @@ from itertools import count
 
 import msgspec
 
-_ENOUGH = 50  # pauses after which the next is as long: no number gets too large
+_ENOUGH = 50  # delays stop growing here, which prevents an overflow
 
 
 class Pauses(msgspec.Struct, frozen=True):
-    """Pauses in seconds. Each is `growth` times as long as the one before it, up to `most`."""
+    """A sequence of retry delays in seconds. Each is `growth_factor` times the previous delay, up to `max_delay`."""
 
     first: float
     most: float
     growth: float = 2.0
 
     def after(self, earlier: int) -> float:
-        """Return the pause that follows so many others."""
+        """Return the delay that follows the given number of earlier delays."""
         return min(self.first * self.growth ** min(earlier, _ENOUGH), self.most)
 
     def __iter__(self) -> Iterator[float]:
-        """Yield them all, without an end."""
+        """Yield the delays endlessly."""
         return map(self.after, count())

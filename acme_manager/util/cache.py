@@ -10,10 +10,11 @@ V = TypeVar("V")
 
 
 class ExpiringCache(Generic[V]):
-    """Recent findings, by name. Entries live for `seconds`; beyond `size` entries, the oldest are dropped first."""
+    """A cache whose entries expire after `ttl_seconds`. Beyond `max_entries`, the oldest entries are evicted."""
 
     def __init__(self, seconds: float, size: int) -> None:
-        self._seconds, self._size = seconds, size
+        self._seconds = seconds
+        self._size = size
         self._entries: dict[str, tuple[float, V]] = {}
 
     def get(self, key: str) -> V | None:
@@ -29,5 +30,5 @@ class ExpiringCache(Generic[V]):
         self._entries[key] = (trio.current_time() + self._seconds, value)
 
     def forget(self, key: str) -> None:
-        """Drop an entry that turned out to be wrong."""
+        """Remove the entry of a key, if there is one."""
         self._entries.pop(key, None)

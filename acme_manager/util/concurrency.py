@@ -12,9 +12,10 @@ from weakref import WeakValueDictionary
 
 import trio
 
-_TURN = 0.005  # seconds
-_SLICE, _FEW = 10_000, 1000  # texts, items
-_THREADS: dict[Hashable, trio.CapacityLimiter] = {}  # of each folder: they hang with it
+_TURN = 0.005  # how long a task may compute before it yields
+_SLICE = 10_000
+_FEW = 1000
+_THREADS: dict[Hashable, trio.CapacityLimiter] = {}  # by folder: a hung folder blocks only its own threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -30,9 +31,10 @@ def leaves(error: BaseException) -> list[BaseException]:
 
 @contextmanager
 def lone_error() -> Iterator[None]:
-    """Raise a nursery's only error as itself; several errors stay a group.
+    """Raise a nursery's only error directly instead of as a group. Several errors stay a group.
 
-    A cancellation beside it is left out: handlers would not know the group, and Trio repeats it at the next checkpoint.
+    An accompanying cancellation is dropped: handlers would not recognize the group, and Trio raises the cancellation
+    again at the next checkpoint.
     """
     try:
         yield
@@ -49,8 +51,8 @@ def lone_error() -> Iterator[None]:
 
 
 def _only(errors: list[BaseException]) -> BaseException | None:
-    found = [error for error in errors if not isinstance(error, trio.Cancelled)] or errors
-    return found[0] if len(found) == 1 else None
+    candidates = [error for error in errors if not isinstance(error, trio.Cancelled)] or errors
+    return candidates[0] if len(candidates) == 1 else None
 
 
 @asynccontextmanager
@@ -69,7 +71,7 @@ async def background(*loops: Callable[[], Awaitable[object]]) -> AsyncIterator[t
 
 @contextmanager
 def ending_after(seconds: float, error: Exception) -> Iterator[trio.CancelScope]:
-    """End the block after so many seconds, and raise this error then."""
+    """Cancel the block after `seconds`, and then raise `error`."""
     with trio.move_on_after(seconds) as scope:
         yield scope
     if scope.cancelled_caught:
@@ -78,7 +80,7 @@ def ending_after(seconds: float, error: Exception) -> Iterator[trio.CancelScope]
 
 @contextmanager
 def included(item: T, items: list[T]) -> Iterator[None]:
-    """Keep an item in a list, such as that of listeners, until the block ends."""
+    """Keep an item in a list, such as a list of listeners, until the block ends."""
     items.append(item)
     try:
         yield
@@ -87,7 +89,7 @@ def included(item: T, items: list[T]) -> Iterator[None]:
 
 
 class KeyedLocks:
-    """Locks by key. A key is forgotten when nobody needs its lock any more."""
+    """One lock per key. A lock is discarded when no task holds it or waits for it."""
 
     def __init__(self) -> None:
         self._locks = WeakValueDictionary[Hashable, trio.Lock]()
@@ -101,12 +103,15 @@ class KeyedLocks:
 
 
 class Bell:
-    """Wakes the one loop that waits for it. If it rings while the loop is busy, the next wait returns immediately."""
+    """An auto-reset event that wakes a single loop.
+
+    If the event is notified while the loop is busy, the next wait returns immediately.
+    """
 
     def __init__(self) -> None:
         self.rings = 0
         self._rung = trio.Event()
-        self.interrupts = trio.CancelScope()  # what ends when it rings; each use needs a new one
+        self.interrupts = trio.CancelScope()  # cancelled by `notify`; each use needs a new scope
 
     def ring(self) -> None:
         """Wake the loop."""
@@ -115,13 +120,13 @@ class Bell:
         self.interrupts.cancel()
 
     async def wait(self) -> None:
-        """Return once it has rung since the last wait."""
+        """Return once `notify` has been called since the last wait."""
         await self._rung.wait()
         self._rung = trio.Event()
 
 
 class Waits(Generic[T]):
-    """Tasks that wait for a change of something. None does once the server stops, so that nobody holds that up."""
+    """Tasks that wait for a subject to change. All waits end when the server stops, so that none delays shutdown."""
 
     def __init__(self) -> None:
         self._events: dict[T, set[trio.Event]] = {}
@@ -131,7 +136,7 @@ class Waits(Generic[T]):
         return subject in self._events
 
     async def for_change(self, *subjects: T) -> None:
-        """Wait until one of these changes."""
+        """Wait until one of the subjects changes."""
         event = trio.Event()
         for subject in subjects:
             self._events.setdefault(subject, set()).add(event)
@@ -144,12 +149,12 @@ class Waits(Generic[T]):
                     del self._events[subject]
 
     def wake(self, subject: T) -> None:
-        """End the waits for something that has changed."""
+        """Wake the tasks that wait for this subject."""
         for event in self._events.get(subject, ()):
             event.set()
 
     async def close_when(self, stopping: trio.Event) -> None:
-        """End every wait once `stopping` is set. From then on, `closed` says that there shall be no others."""
+        """Wake all tasks once `stopping` is set. From then on, `closed` tells callers not to start new waits."""
         await stopping.wait()
         self.closed = True
         for subject in self._events:
@@ -159,28 +164,34 @@ class Waits(Generic[T]):
 async def arrives(
     is_there: Callable[[], object], watched_by: Callable[..., AbstractContextManager[None]], within: float
 ) -> bool:
-    """Return whether something is there, or comes within some seconds; `watched_by` calls a function at each change."""
-    came = trio.Event()
+    """Return whether a condition is true, or becomes true within `timeout` seconds.
 
-    def look(*_change: object) -> None:
+    `subscribe` registers a callback that is called on every change.
+    """
+    condition_met = trio.Event()
+
+    def check_condition(*_change: object) -> None:
         if is_there():
-            came.set()
+            condition_met.set()
 
-    with watched_by(look), trio.move_on_after(within):
-        look()
-        await came.wait()
-    return came.is_set()
+    with watched_by(check_condition), trio.move_on_after(within):
+        check_condition()
+        await condition_met.wait()
+    return condition_met.is_set()
 
 
 async def aside(much: bool, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call a pure function, in a thread if it has much to do, so that the event loop keeps running."""
+    """Call a pure function, in a worker thread if it is expensive, so that the event loop keeps running."""
     if much:
         return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
     return function(*args, **kwargs)
 
 
 async def in_folder(folder: Hashable, function: Callable[..., R], *args: object, patience: float = 10.0) -> R:
-    """Call a function for a folder that may be on another host, and hang while that is off. Then raises OSError."""
+    """Call a function that accesses a folder, in a worker thread. Raises OSError after `timeout` seconds.
+
+    The folder may be a network share, which hangs while its server is down.
+    """
     limiter = _THREADS.setdefault(folder, trio.CapacityLimiter(4))
     with trio.move_on_after(patience):
         return await trio.to_thread.run_sync(function, *args, limiter=limiter, abandon_on_cancel=True)
@@ -188,20 +199,20 @@ async def in_folder(folder: Hashable, function: Callable[..., R], *args: object,
 
 
 class Checkpoints:
-    """Lets other tasks run while a long loop computes: `take` a turn for every item."""
+    """Lets other tasks run during a long computation. Call `yield_if_due` for every item."""
 
     def __init__(self) -> None:
         self._began = time.perf_counter()
 
     async def take(self) -> None:
-        """Yield to other tasks if this one has computed for some milliseconds."""
+        """Yield to other tasks if the current task has used up its time slice."""
         if time.perf_counter() - self._began > _TURN:
             await trio.lowlevel.checkpoint()
             self._began = time.perf_counter()
 
 
 class Gently(Checkpoints, Generic[T]):
-    """Many items, between which other tasks run: `async for one in Gently(items)`."""
+    """Iterates over many items and lets other tasks run in between: `async for item in CooperativeIterator(items)`."""
 
     def __init__(self, items: Iterable[T]) -> None:
         super().__init__()
@@ -211,7 +222,7 @@ class Gently(Checkpoints, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        if time.perf_counter() - self._began > _TURN:  # a call of `take` each time would take as long as all the rest
+        if time.perf_counter() - self._began > _TURN:  # checked inline: a call per item would double the cost
             await self.take()
         for item in self._items:
             return item
@@ -219,36 +230,36 @@ class Gently(Checkpoints, Generic[T]):
 
 
 async def sort_gently(texts: list[str]) -> None:
-    """Sort a long list in slices, between which other tasks run."""
-    turns = Checkpoints()
+    """Sort a long list in place, in batches between which other tasks run."""
+    yielder = Checkpoints()
     for start in range(0, len(texts), _SLICE):
         texts[start : start + _SLICE] = sorted(texts[start : start + _SLICE])
-        await turns.take()
-    texts.sort()  # which takes far less time once its parts are sorted
+        await yielder.take()
+    texts.sort()  # much faster now that the batches are sorted
 
 
 async def let_go(items: list[Any]) -> None:
-    """Empty a long list that nobody needs any more: to free all of its items at once takes long."""
-    turns = Checkpoints()
+    """Empty a long list in batches, because freeing all items in one step would block the event loop."""
+    yielder = Checkpoints()
     while items:
         del items[-_FEW:]
-        await turns.take()
+        await yielder.take()
 
 
 async def together(function: Callable[[T], Awaitable[R]], items: Collection[T], *, at_once: int = 64) -> list[R]:
-    """Call a function for many items, up to `at_once` at a time, and return the results in the order of the items.
+    """Call a function concurrently for many items, and return the results in the order of the items.
 
-    The first error cancels the other calls and is raised as itself.
+    The first error cancels the other calls, and is raised directly instead of as a group.
     """
     if len(items) == 1:  # most certificates have one name, and a task costs as much as a small request
         (item,) = items
         return [await function(item)]
     results: list[Any] = [None] * len(items)
     errors: list[Exception] = []
-    waiting = iter(enumerate(items))
+    pending = iter(enumerate(items))
 
-    async def worker() -> None:
-        for index, item in waiting:
+    async def process_pending_items() -> None:
+        for index, item in pending:
             try:
                 results[index] = await function(item)
             except Exception as error:  # noqa: BLE001 raised below, outside the nursery
@@ -257,16 +268,16 @@ async def together(function: Callable[[T], Awaitable[R]], items: Collection[T], 
 
     async with trio.open_nursery() as nursery:
         for _ in range(min(at_once, len(items))):
-            nursery.start_soon(worker)
+            nursery.start_soon(process_pending_items)
     if errors:
         raise errors[0]
     return results
 
 
 class Turn:
-    """Holds a lock or a place until the block ends. If it is free, the block begins at once.
+    """Holds a lock or semaphore until the block ends, and enters the block without yielding if it is free.
 
-    Trio itself would let other tasks run first. An order takes some forty such turns.
+    Trio itself would let other tasks run first. An order needs about forty such acquisitions.
     """
 
     def __init__(self, turns: trio.Lock | trio.Semaphore | trio.CapacityLimiter) -> None:
@@ -280,7 +291,7 @@ class Turn:
 
 
 async def take_turn(turns: trio.Lock | trio.Semaphore | trio.CapacityLimiter) -> None:
-    """Begin a turn as `Turn` does. The caller has to release it."""
+    """Acquire a lock or semaphore, yielding only if it is not free. The caller must release it."""
     await trio.lowlevel.checkpoint_if_cancelled()
     try:
         turns.acquire_nowait()
@@ -289,21 +300,22 @@ async def take_turn(turns: trio.Lock | trio.Semaphore | trio.CapacityLimiter) ->
 
 
 class Alarm:
-    """Calls `tick` at `deadline()`. When the deadline may have changed, call `moved`."""
+    """Calls `tick` at `deadline()`. Call `reschedule` whenever the deadline may have changed."""
 
     def __init__(self, deadline: Callable[[], float], tick: Callable[[], None]) -> None:
-        self._deadline, self._tick = deadline, tick
+        self._deadline = deadline
+        self._tick = tick
         self._sleep = trio.CancelScope()
 
     async def run(self) -> None:
-        """Tick forever. An exception in a tick ends it."""
+        """Call `tick` at every deadline, until `tick` raises an exception."""
         while True:
             self._sleep = trio.CancelScope(deadline=self._deadline())
             with self._sleep:
                 await trio.sleep_forever()
-            await trio.lowlevel.checkpoint()  # a core that is always due must not starve other tasks
+            await trio.lowlevel.checkpoint()  # a timer that is always due must not starve other tasks
             self._tick()
 
     def moved(self) -> None:
-        """Reread the deadline. Call this after every call to the core."""
+        """Read the deadline again. Call this after every call to the state machine that sets the deadline."""
         self._sleep.deadline = self._deadline()

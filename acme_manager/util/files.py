@@ -1,4 +1,4 @@
-"""Files that are replaced as a whole: whoever reads one finds its old content or the new, also after a crash."""
+"""Reads files and replaces them atomically: a reader finds the old or the new content, even after a crash."""
 
 from __future__ import annotations
 
@@ -18,55 +18,56 @@ from shlex import quote
 from typing import Any, BinaryIO, Self, cast
 
 DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-_LARGEST = 65536  # bytes of a file with a single value
-_LONGEST_NAME = 50  # characters of it in that of the file beside it
+_LARGEST = 65536  # for a file that holds a single value
+_LONGEST_NAME = 50  # of a file's name that are used in the name of its temporary file
 _OPEN_FILE = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/\w+/(task/\d+/)?fd/\d+")
 
 Rights = Callable[[], AbstractContextManager[None]]
-"""Returns a context in which this process may use a file. Nothing must be awaited there."""
+"""Returns a context in which this process has the privileges to access a file. Never await inside the context."""
 
 
 @contextmanager
 def replacement(path: Path, rights: Rights = nullcontext) -> Iterator[BinaryIO]:
-    """Open a file, readable only by its owner, which takes the place of the one at the path if the block succeeds.
+    """Open a file, readable only by its owner, that atomically replaces `path` if the block succeeds.
 
-    A program that is killed meanwhile leaves `.NAME.….new` beside it. Links are followed. What is no ordinary file, as
-    a pipe, stays, and gets the content if the block succeeds. `rights` are those with which the path is used.
+    A process that is killed meanwhile leaves `.NAME.….new` next to the path. Symbolic links are followed. A special
+    file, such as a pipe, is not replaced, and receives the content if the block succeeds. The path is accessed inside
+    the `privileges` context.
     """
     with rights():
-        into = _open_special(path)
-    if into is not None:
-        with _naming(path), into, _naming(Path(tempfile.gettempdir())), tempfile.TemporaryFile() as kept:
-            yield cast("BinaryIO", kept)
-            kept.seek(0)
+        special_file = _open_special(path)
+    if special_file is not None:
+        with _naming(path), special_file, _naming(Path(tempfile.gettempdir())), tempfile.TemporaryFile() as buffer_file:
+            yield cast("BinaryIO", buffer_file)
+            buffer_file.seek(0)
             with _naming(path):
-                shutil.copyfileobj(kept, into)
+                shutil.copyfileobj(buffer_file, special_file)
         return
     with rights():
         while path.is_symlink():  # not `resolve`: a folder may be in another mount namespace (/proc/PID/root)
             path = path.parent / path.readlink()
-        name = f".{path.name[:_LONGEST_NAME]}."
+        prefix = f".{path.name[:_LONGEST_NAME]}."
         try:
-            opened = tempfile.NamedTemporaryFile(dir=path.parent, prefix=name, suffix=".new", delete=False)  # noqa: SIM115
+            temporary_file = tempfile.NamedTemporaryFile(dir=path.parent, prefix=prefix, suffix=".new", delete=False)  # noqa: SIM115
         except OSError as error:
             error.filename = str(path)  # the temporary name means nothing to the user
             raise
-    with _naming(path), opened as file:
-        new = Path(file.name)
+    with _naming(path), temporary_file as file:
+        temporary_path = Path(file.name)
         try:
             yield cast("BinaryIO", file)
             file.flush()
             os.fsync(file.fileno())
             with rights():
-                new.replace(path)
+                temporary_path.replace(path)
         finally:
             with rights():
-                new.unlink(missing_ok=True)
+                temporary_path.unlink(missing_ok=True)
 
 
 @contextmanager
 def _naming(path: Path) -> Iterator[None]:
-    """Have the error say where space is lacking, which that of a write does not."""
+    """Add the path to a disk-full error, because the error of a failed write has no file name."""
     try:
         yield
     except OSError as error:
@@ -76,9 +77,9 @@ def _naming(path: Path) -> Iterator[None]:
 
 
 def _open_special(path: Path) -> BinaryIO | None:
-    """Open what can't be replaced: a pipe, a device, or an open file like /dev/stdout. None if it is something else.
+    """Open a file that can't be replaced: a pipe, a device, or a descriptor like /dev/stdout. Return None otherwise.
 
-    Raises OSError, also for a link that somebody else has put into a folder for everybody, such as /tmp (proc(5)).
+    Raises OSError, also for a link that another user has put into a world-writable folder such as /tmp (proc(5)).
     """
     try:
         mode = path.stat().st_mode
@@ -97,7 +98,7 @@ def _open_special(path: Path) -> BinaryIO | None:
 
 
 class Inside:
-    """The path of what has this name in the folder of an object, its `path`: an attribute of a class."""
+    """A class attribute that evaluates to the path `name` inside the folder `path` of the instance."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -113,17 +114,17 @@ def replace_text(path: Path, text: str) -> None:
 
 
 class MemoryFiles:
-    """Files in memory, for libraries and programs that take secrets only from files.
+    """Files in memory, for libraries and programs that accept secrets only from files.
 
-    They have no name on any disk, so no copy of one has them. A program that inherits the `descriptors` finds the files
-    at the same paths.
+    The files have no name on any disk, so no copy of a disk contains them. A program that inherits the `descriptors`
+    finds the files at the same paths.
     """
 
     def __init__(self) -> None:
         self.descriptors: list[int] = []
 
     def add(self, content: bytes) -> str:
-        """Keep another one until the block ends, and return its path."""
+        """Create a file that exists until the block ends, and return its path."""
         descriptor = os.memfd_create("acme-manager")
         self.descriptors.append(descriptor)
         with os.fdopen(descriptor, "wb", closefd=False) as file:
@@ -139,22 +140,22 @@ class MemoryFiles:
 
 
 def in_utf8(content: bytes) -> bytes:
-    """Return a text file's content in UTF-8: PowerShell and some editors save UTF-16, and mark it. Else as it is.
+    """Convert UTF-16 with a byte order mark to UTF-8, and return other content unchanged.
 
-    Raises UnicodeDecodeError.
+    PowerShell and some editors save UTF-16. Raises UnicodeDecodeError.
     """
     return content.decode("utf-16").encode() if content[:2] in {BOM_UTF16_LE, BOM_UTF16_BE} else content
 
 
 def read_text(path: Path) -> str:
-    """Return the text of a file in UTF-8 or marked UTF-16. Raises OSError and UnicodeDecodeError."""
+    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises OSError, UnicodeDecodeError."""
     return in_utf8(path.read_bytes()).decode("utf-8-sig")
 
 
 def read_value(path: str | Path) -> str:
-    """Return the text of a file that has a single value, without what editors put around it.
+    """Return the text of a file that holds a single value, without a byte order mark or surrounding whitespace.
 
-    Raises ValueError, which says why it can't be read.
+    Raises ValueError with the reason if the file can't be read.
     """
     try:
         with Path(path).open("rb") as file:
@@ -169,26 +170,34 @@ def read_value(path: str | Path) -> str:
 
 
 def unreadable(error: OSError) -> str:
-    """Return what to say of a file that can't be read, with the remedy if it is there: root may have copied it."""
+    """Describe why a file can't be read.
+
+    If the file exists but access is denied, add the commands that grant access: root may have copied the file.
+    """
     if not isinstance(error, PermissionError) or not os.path.exists(error.filename):  # noqa: PTH110 Path would raise
-        who = f" by {user_name(os.geteuid())}" if isinstance(error, PermissionError) else ""
-        return f"can't be read{who}: {error.strerror}"
-    file, group = quote(str(error.filename)), str(os.getegid())
+        user_suffix = f" by {user_name(os.geteuid())}" if isinstance(error, PermissionError) else ""
+        return f"can't be read{user_suffix}: {error.strerror}"
+    file = quote(str(error.filename))
+    group = str(os.getegid())
     with suppress(KeyError):  # in a container, there may only be the number
         group = grp.getgrgid(os.getegid()).gr_name
-    how = f"as root, unless others need its group: chgrp {group} {file} && chmod g+r {file}"
-    return f"can't be read: {error.strerror}; {how}"
+    advice = f"as root, unless others need its group: chgrp {group} {file} && chmod g+r {file}"
+    return f"can't be read: {error.strerror}; {advice}"
 
 
 def why_not_written(error: OSError, folder: Path, *, optional: bool = False) -> str:
-    """Return why nothing can be written to a folder, with the remedy if that may be due to the limits of a service."""
+    """Describe why a folder can't be written, with advice if the cause may be the sandbox of the systemd unit."""
     if error.errno != errno.EROFS:
         return str(error.strerror)
-    # One that exists may be root's, and keeps the rights of others. With "-", the service also starts while it is away.
-    name, make = quote(str(folder)), "chown" if os.access(folder, os.F_OK) else "install -d -o"
-    edit = f"systemctl edit acme-manager, write [Service] and in the next line ReadWritePaths={'-' * optional}{name}"
-    how = f"{make} {user_name(os.geteuid())} {name}; {edit}, and restart it"
-    return f"{error.strerror} (if that is so for the service only, as root: {how})"
+    # An existing folder may belong to root. `chown` preserves the permissions of other users.
+    name = quote(str(folder))
+    ownership_command = "chown" if os.access(folder, os.F_OK) else "install -d -o"
+    prefix = "-" if optional else ""  # with "-", the service also starts while the folder is missing
+    edit_instruction = (
+        f"systemctl edit acme-manager, write [Service] and in the next line ReadWritePaths={prefix}{name}"
+    )
+    advice = f"{ownership_command} {user_name(os.geteuid())} {name}; {edit_instruction}, and restart it"
+    return f"{error.strerror} (if that is so for the service only, as root: {advice})"
 
 
 def user_name(uid: int) -> str:
@@ -200,19 +209,19 @@ def user_name(uid: int) -> str:
 
 
 def search_path(environ: Mapping[str, str]) -> str:
-    """Return a PATH that also has what cron leaves out: programs that people have added, and those for root."""
-    given = environ.get("PATH", os.defpath).split(":")
-    return ":".join(dict.fromkeys([*given, "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/sbin"]))
+    """Return PATH extended by the folders that cron omits: locally installed programs, and programs for root."""
+    folders = environ.get("PATH", os.defpath).split(":")
+    return ":".join(dict.fromkeys([*folders, "/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/sbin"]))
 
 
 def state_of_files(*names: str | Path | None) -> tuple[object, ...]:
-    """Return what changes with files, of those that are given; links are followed."""
-    return tuple(_state(Path(name)) for name in names if name)
+    """Return a value that changes when any of the files changes. Skips empty paths, and follows symbolic links."""
+    return tuple(_state(Path(path)) for path in names if path)
 
 
 def _state(path: Path) -> object:
     try:
-        state = path.stat()
-    except OSError:  # it is being replaced
+        status = path.stat()
+    except OSError:  # the file is being replaced
         return None
-    return state.st_ino, state.st_size, state.st_mtime_ns, state.st_ctime_ns
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

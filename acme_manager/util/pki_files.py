@@ -61,7 +61,7 @@ _PARSE_ERRORS = (ValueError, TypeError, UnsupportedAlgorithm, InternalError, x50
 
 
 class PkiFileError(ValueError):
-    """A file lacks what is needed. The message continues a sentence that starts with the file's name."""
+    """A file lacks the required content. The message continues a sentence that starts with the file's name."""
 
 
 class Kind(enum.Enum):
@@ -212,8 +212,10 @@ class PkiFile:
         if content.startswith(_ARCHIVE_MAGICS):
             self._add_problem("is a ZIP or gzip archive. Unpack it, and use the files that it contains")
             return ()
-        if _der_length(content) == len(content) and (blocks := list(_der_blocks(content))):
-            return blocks
+        if _der_length(content) == len(content):
+            blocks = list(_der_blocks(content))
+            if blocks:
+                return blocks
         text = _normalized_text(content)
         if _PEM_BOUNDARY.search(text):
             return list(self._pem_blocks(text))
@@ -400,14 +402,14 @@ def _is_encrypted_pkcs8(der: bytes) -> bool:
 
 def _der_blocks(content: bytes) -> Iterator[_Block]:
     """Yield the objects in binary data. Several may follow each other, as after `cat *.cer`."""
-    rest = memoryview(content)
-    while (length := _der_length(rest)) is not None:
-        der = bytes(rest[:length])
+    remaining = memoryview(content)
+    while (length := _der_length(remaining)) is not None:
+        der = bytes(remaining[:length])
         kind = _kind_of_der(der)
         if kind is None:
             return
         yield _Block(kind, der)
-        rest = rest[length:]
+        remaining = remaining[length:]
 
 
 def _kind_of_der(der: bytes) -> Kind | None:

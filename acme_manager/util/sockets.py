@@ -8,23 +8,23 @@ import trio
 
 
 async def exactly(stream: trio.SocketStream, count: int) -> bytes:
-    """Receive so many bytes. Raises ConnectionResetError if the stream ends before."""
-    octets = bytearray()
-    while len(octets) < count:
-        more = await stream.receive_some(count - len(octets))
-        if not more:
+    """Receive exactly `byte_count` bytes. Raises ConnectionResetError if the stream ends earlier."""
+    received = bytearray()
+    while len(received) < count:
+        chunk = await stream.receive_some(count - len(received))
+        if not chunk:
             raise ConnectionResetError("the remote host closed the connection without a response")
-        octets += more
-    return bytes(octets)
+        received += chunk
+    return bytes(received)
 
 
 async def open_listeners(host: str | None, port: int, backlog: int | None = None) -> list[trio.SocketListener]:
-    """Listen on an address; None means all of them. So does `::`, unless another program has the port of IPv4.
+    """Open TCP listeners on an address, or on all addresses if `host` is None.
 
-    Raises OSError.
+    `::` also means all addresses, unless another program uses the port on IPv4. Raises OSError.
     """
-    found = list(await trio.open_tcp_listeners(port, host=host, backlog=backlog))
+    listeners = list(await trio.open_tcp_listeners(port, host=host, backlog=backlog))
     if host == "::" and port:
         with suppress(OSError):
-            found += await trio.open_tcp_listeners(port, host="0.0.0.0", backlog=backlog)  # noqa: S104 as asked for
-    return found
+            listeners += await trio.open_tcp_listeners(port, host="0.0.0.0", backlog=backlog)  # noqa: S104 the caller requested all addresses
+    return listeners

@@ -1,4 +1,4 @@
-"""What a program tells systemd, if that has started it: the messages of sd_notify(3)."""
+"""Sends status notifications to systemd, if systemd started the process (sd_notify(3))."""
 
 from __future__ import annotations
 
@@ -13,70 +13,72 @@ import structlog
 
 _log = structlog.get_logger(__name__)
 
-_PATIENCE = 1.0  # seconds for systemd to read earlier messages
-_LONGEST_LINE = 900  # characters; systemd drops a message of more than 4096 bytes
-_MORE_TIME = 60.0  # seconds until the next message at the latest, while a start takes longer than TimeoutStartSec
+_PATIENCE = 1.0  # for systemd to read earlier messages
+_LONGEST_LINE = 900  # systemd drops a message of more than 4096 bytes
+_MORE_TIME = 60.0  # allowed until the next message, if a start exceeds TimeoutStartSec
 
 
 def how_to_apply(service: str) -> str:
-    """Return what follows the advice to set a flag: in which file our packages have it, and what applies it."""
+    """Return the text that follows advice to set a flag: the file to edit, if packaged, and how to restart."""
     file = Path("/etc/default", service)
     return f" (FLAGS in {file}, then: systemctl restart {service})" if file.exists() else ", and restart this program"
 
 
 class Systemd:
-    """The service manager of this process. Nothing is sent if there is none."""
+    """Reports the state of this process to systemd. Sends nothing if systemd did not start the process."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
         self._state = environ.get("STATE_DIRECTORY", "").partition(":")[0]
-        self._ready = self._reloading = False
+        self._ready = False
+        self._reloading = False
 
     def __bool__(self) -> bool:
         return bool(self._address)
 
     def starting(self, status: str) -> None:
-        """Say what the start waits for, and that it goes on."""
+        """Report what the start is waiting for, and extend the start timeout."""
         self._tell(f"STATUS={status}", f"EXTEND_TIMEOUT_USEC={_MORE_TIME * 1e6:.0f}")
 
     def running(self, status: str) -> None:
-        """Say how the service does and, the first time, that it is ready."""
-        self._tell(*([] if self._ready else ["READY=1"]), f"STATUS={status}")
+        """Report the status of the service. The first call also reports that the service is ready."""
+        ready_lines = [] if self._ready else ["READY=1"]
+        self._tell(*ready_lines, f"STATUS={status}")
         self._ready = True
 
     def reloading(self) -> None:
-        """Say that the configuration is being read again. `reloaded` has to follow."""
+        """Report that the configuration is being reloaded. `notify_reloaded` must follow."""
         if self._ready:
             self._reloading = True
             self._tell("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def reloaded(self, trouble: str | None = None) -> None:
-        """Say that this is done, if anybody has been told of it, and leave what is wrong for the unit's ExecReload."""
+        """Report the end of a reload whose start was reported, and store `error_text` for the unit's ExecReload."""
         if self._reloading:
             self._reloading = False
             self._tell("READY=1")
             if self._state and trouble is not None:
-                with suppress(OSError):  # ExecReload then says that it has waited in vain
+                with suppress(OSError):  # ExecReload then reports a timeout
                     Path(self._state, "reload").write_text(trouble, encoding="utf-8")
 
     def stopping(self) -> None:
-        """Say that the service stops, as the last thing."""
+        """Report that the service is stopping. No further notifications are sent."""
         self._tell("STOPPING=1", "STATUS=stopping")
         self._address = ""
 
     def _tell(self, *lines: str) -> None:
         if not self._address:
             return
-        name = self._address
+        address = self._address
         text = "\n".join(" ".join(line.splitlines())[:_LONGEST_LINE] for line in lines)
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
-                channel.settimeout(_PATIENCE)
-                channel.sendto(text.encode(), f"\0{name[1:]}" if name.startswith("@") else name)
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket:
+                notify_socket.settimeout(_PATIENCE)
+                notify_socket.sendto(text.encode(), f"\0{address[1:]}" if address.startswith("@") else address)
         except OSError as error:
             _log.warning(
                 "can't send the service status to systemd; systemd may treat the service as not started or hung. "
                 "Check NOTIFY_SOCKET and the unit's sandbox settings",
-                socket=name,
+                socket=address,
                 err=str(error),
             )

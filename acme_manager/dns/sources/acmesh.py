@@ -39,7 +39,7 @@ class AcmeShSource(BundledPluginSource):
         if name != _ACMESH:
             return None
         settings = ProviderVariables(environ, "")
-        env = {variable: settings.needed(variable, what) for variable, what in _NEEDED.items()}
+        env = {variable: settings.needed(variable, description) for variable, description in _NEEDED.items()}
         env["ACMESH_VARIABLES"] = settings.text("ACMESH_VARIABLES")
         timing = settings.timing(Timing(timeout=120.0), "ACMESH_")
         for variable in filter(None, map(str.strip, env["ACMESH_VARIABLES"].split(","))):

@@ -30,7 +30,7 @@ from acme_manager.util.concurrency import KeyedLocks
 
 @attrs.frozen
 class BundledPluginSource(Source):
-    """Sets up providers whose changes one of our plugins makes."""
+    """A source of providers that make their changes through a bundled plugin."""
 
     runner: PluginRunner
     locks: KeyedLocks = attrs.field(factory=KeyedLocks, eq=False, kw_only=True)  # for plugins that use them
@@ -38,7 +38,7 @@ class BundledPluginSource(Source):
     def _provider(
         self, plugin: str, env: Mapping[str, str], timing: Timing, lookup: Lookup, *, limit: float = 120.0, **more: Any
     ) -> PluginProvider:
-        """`limit` is in seconds, for each run: some APIs are slow. `more` are other fields of PluginProvider."""
+        """Create a provider that runs a bundled plugin. `run_timeout` is in seconds per run: some APIs are slow."""
         path = plugin_file(plugin)
         return PluginProvider(
             plugin=Plugin(name=plugin, path=path, checksum=plugin_checksum(path), timeout=limit, env=env),
@@ -52,16 +52,22 @@ class BundledPluginSource(Source):
 
 @cache
 def plugin_checksum(path: Path) -> str:
-    """Return the checksum of a plugin as it was at first: once that has changed, this process does not run it."""
+    """Return a plugin's checksum as of the first call. This process refuses to run the plugin if it changes later."""
     return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
 def web_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return what all that call an HTTP API get. Few know `all_proxy`, so they are told what it means."""
-    found = {name: environ[name] for name in WEB if environ.get(name)}
-    if proxy := environ.get("all_proxy") or environ.get("ALL_PROXY"):
-        found |= {name: proxy for name in ("http_proxy", "https_proxy") if not {name, name.upper()} & found.keys()}
-    return found
+    """Return the environment variables that are passed to plugins that use HTTP.
+
+    `all_proxy` is copied to `http_proxy` and `https_proxy` if those are unset, because few clients read it.
+    """
+    variables = {name: environ[name] for name in WEB if environ.get(name)}
+    proxy = environ.get("all_proxy") or environ.get("ALL_PROXY")
+    if proxy:
+        variables |= {
+            name: proxy for name in ("http_proxy", "https_proxy") if not {name, name.upper()} & variables.keys()
+        }
+    return variables
 
 
 VERIFIED = {"lego": ("dnsupdate", "exec", "httpreq", "pdns"), "lexicon": ("pdns",)}
@@ -82,7 +88,7 @@ class LibraryProvider(Protocol):
 
 @attrs.frozen
 class LibrarySource(BundledPluginSource):
-    """The providers of an optional library. The plugin of its name runs each change in a process of its own."""
+    """The providers of an optional library. A plugin of the same name runs each change in a separate process."""
 
     all: ClassVar[Callable[[], Mapping[str, LibraryProvider]]]
     module: ClassVar[str]
@@ -92,15 +98,15 @@ class LibrarySource(BundledPluginSource):
 
     @override
     def providers(self) -> Iterable[ProviderInfo]:
-        """Lists the providers even if the extra is not installed."""
-        for name, one in sorted(type(self).all().items()):
+        """List the library's providers, even if the extra is not installed."""
+        for name, spec in sorted(type(self).all().items()):
             yield ProviderInfo(
                 name=name,
-                tier=Tier.VERIFIED if one.name in VERIFIED[self.name] else Tier.MAPPED,
+                tier=Tier.VERIFIED if spec.name in VERIFIED[self.name] else Tier.MAPPED,
                 source=self.name,
-                summary=lego_providers()[one.name].title if one.name in lego_providers() else one.name,
-                variables=one.accepted,
-                same_as=one.name if name != one.name else "",
+                summary=lego_providers()[spec.name].title if spec.name in lego_providers() else spec.name,
+                variables=spec.accepted,
+                same_as=spec.name if name != spec.name else "",
                 extra="" if self.installed else self.name,
             )
 

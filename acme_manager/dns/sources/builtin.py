@@ -33,7 +33,7 @@ _BUILT_IN: Mapping[str, Factory] = {"rfc2136": _rfc2136, "dnsupdate": _rfc2136}
 
 
 def wants_gss(environ: Mapping[str, str]) -> str:
-    """Return a variable for GSS-TSIG; empty if there is none."""
+    """Return the name of a GSS-TSIG variable in the environment, or an empty string if there is none."""
     return next((variable for variable in environ if "_TSIG_GSS_" in variable), "")
 
 
@@ -41,7 +41,7 @@ def wants_gss(environ: Mapping[str, str]) -> str:
 class BuiltIn(Source):
     """The providers that run inside this process.
 
-    They don't know GSS-TSIG, which Windows DNS wants: lego does, where it is installed.
+    They don't support GSS-TSIG, which Windows DNS requires. lego handles that case, if it is installed.
     """
 
     factories: Mapping[str, Factory] = _BUILT_IN

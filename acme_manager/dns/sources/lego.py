@@ -26,7 +26,9 @@ _RESOLVERS = "ACME_MANAGER_DNS_RESOLVERS"
 class LegoSource(LibrarySource):
     """lego's providers, if the extra is installed."""
 
-    name, module, all = "lego", "lego_bridge", lego_providers
+    name = "lego"
+    module = "lego_bridge"
+    all = lego_providers
 
     @override
     def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:
@@ -49,10 +51,10 @@ class LegoSource(LibrarySource):
 
 
 async def _guides(lookup: Lookup, name: str) -> dict[str, str]:
-    """Return the variable with the servers that lego asks for the zone of a name."""
+    """Return the variable with the servers that lego queries for the zone of a name."""
     try:
         # Any other name lies at the end of CNAME records, which lego has to follow.
         servers = await lookup.guides(name) if name.startswith("_acme-challenge.") else lookup.resolvers(name)
-    except DnsFailed:  # lego asks those of /etc/resolv.conf
+    except DnsFailed:  # lego then uses /etc/resolv.conf
         return {}
-    return {_RESOLVERS: ",".join(str(Server(one.address, one.port)) for one in servers)}
+    return {_RESOLVERS: ",".join(str(Server(server.address, server.port)) for server in servers)}

@@ -24,15 +24,15 @@ from acme_manager.dns.providers import (
 from acme_manager.dns.sources.base import LibrarySource, web_variables
 from acme_manager.errors import Complaint, ConfigInvalid
 
-# dns-lexicon's providers by name, and how their options are set. The data is in data/lexicon_providers.txt.
+# The names and options of the providers are in data/lexicon_providers.txt.
 
 
 class Option(msgspec.Struct, frozen=True):
-    """An option of lexicon, and the variable that sets it. With `more`, the value is split at its comma."""
+    """A lexicon option, and the variable that sets it."""
 
     variable: str
     name: str
-    more: str = ""
+    more: str = ""  # a second option, which gets the part of the value after the first comma
     needed: bool = True
     transform: str = ""
 
@@ -41,14 +41,14 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
     """A lexicon provider, by its name in `dns_challenge`. Without options, it takes lexicon's own variables."""
 
     name: str
-    lexicon: str
+    lexicon: str  # lexicon's name for the provider
     options: tuple[Option, ...] = ()
     own: tuple[str, ...] = ()  # lexicon's own variables
-    fixed: Mapping[str, str] = {}
+    fixed: Mapping[str, str] = {}  # options with constant values
 
     @property
     def accepted(self) -> tuple[str, ...]:
-        """The variables that it accepts, either lego's or lexicon's."""
+        """The variables that the provider accepts, either lego's or lexicon's."""
         return tuple(option.variable for option in self.options) or self.own
 
     @property
@@ -56,7 +56,7 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
         return f"LEXICON_{self.lexicon.upper()}_"
 
     def environment(self, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return lexicon's environment. Raises ConfigInvalid for variables that are missing or that it can't use."""
+        """Return the environment for lexicon. Raises ConfigInvalid for missing or unsupported variables."""
         env = {"LEXICON_PROVIDER": self.lexicon}
         if not self.options:
             return env | self._native(environ)
@@ -65,15 +65,16 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
         if lego:
             self._refuse_others(lego, environ)
             ttl = settings.text(f"{lego.prefixes[0]}_TTL")
-            env |= {"LEXICON_TTL": ttl} if ttl else {}
-        wanted: dict[str, str] = {}
+            if ttl:
+                env["LEXICON_TTL"] = ttl
+        required_options: dict[str, str] = {}
         for option in self.options:
             value = next(filter(None, map(settings.text, _spellings(lego, option.variable))), "")
             if option.needed:
-                wanted.setdefault(option.name, option.variable)
+                required_options.setdefault(option.name, option.variable)
             for name, text in _read(option, value).items():
                 env.setdefault(self._prefix + name.upper(), text)
-        for name, variable in wanted.items():
+        for name, variable in required_options.items():
             if self._prefix + name.upper() not in env:
                 settings.complain(variable, "is not set in the server's environment or .env file")
         settings.check(f"DNS provider {self.name}")
@@ -90,18 +91,18 @@ class LexiconProvider(msgspec.Struct, frozen=True, kw_only=True):
 
     def _refuse_others(self, lego: LegoProvider, environ: Mapping[str, str]) -> None:
         """Reject variables that lego supports and lexicon does not, instead of silently ignoring them."""
-        mine = {name for option in self.options for name in _spellings(lego, option.variable)}
-        others = [
+        supported = {name for option in self.options for name in _spellings(lego, option.variable)}
+        errors = [
             Complaint(
                 name,
                 f"is supported only by lego, an optional DNS library, but this provider currently uses the lexicon "
                 f"library. Remove the variable, or install lego on this server: {how_to_add('lego')}",
             )
             for name in sorted(own_variables(lego, environ))
-            if name.removesuffix("_FILE") not in mine and name not in mine and not name.endswith(COMMON)
+            if name.removesuffix("_FILE") not in supported and name not in supported and not name.endswith(COMMON)
         ]
-        if others:
-            raise ConfigInvalid(f"DNS provider {self.name}", others)
+        if errors:
+            raise ConfigInvalid(f"DNS provider {self.name}", errors)
 
 
 def _spellings(lego: LegoProvider | None, variable: str) -> tuple[str, ...]:
@@ -124,29 +125,33 @@ def lexicon_providers() -> Mapping[str, LexiconProvider]:
     """Return all providers, by the names that `dns_challenge` uses."""
     text = (files("acme_manager.dns") / "data" / "lexicon_providers.txt").read_text(encoding="ascii")
     lines = (line.split() for line in text.splitlines() if line and not line.startswith("#"))
-    found = {words[0]: _lexicon_provider(*words) for words in lines}
-    return found | {also: found[one.name] for also, one in lego_providers().items() if one.name in found}
+    providers = {fields[0]: _lexicon_provider(*fields) for fields in lines}
+    return providers | {
+        alias: providers[lego.name] for alias, lego in lego_providers().items() if lego.name in providers
+    }
 
 
 def _lexicon_provider(name: str, lexicon: str, *words: str) -> LexiconProvider:
-    fixed = dict(word[1:].split("=") for word in words if word.startswith(":"))
-    options = tuple(_option(word) for word in words if "=" in word and not word.startswith(":"))
-    own = tuple(word for word in words if "=" not in word)
-    return LexiconProvider(name=name, lexicon=lexicon, options=options, own=own, fixed=fixed)
+    fixed = dict(field[1:].split("=") for field in words if field.startswith(":"))
+    options = tuple(_option(field) for field in words if "=" in field and not field.startswith(":"))
+    native_variables = tuple(field for field in words if "=" not in field)
+    return LexiconProvider(name=name, lexicon=lexicon, options=options, own=native_variables, fixed=fixed)
 
 
 def _option(word: str) -> Option:
     variable, option = word.split("=")
     option, _, transform = option.partition(":")
-    name, _, more = option.partition(",")
-    return Option(variable, name.removesuffix("?"), more, needed=not name.endswith("?"), transform=transform)
+    name, _, second_name = option.partition(",")
+    return Option(variable, name.removesuffix("?"), second_name, needed=not name.endswith("?"), transform=transform)
 
 
 @attrs.frozen
 class LexiconSource(LibrarySource):
-    """dns-lexicon's providers, for those that lego lacks, if the extra is installed."""
+    """The providers of dns-lexicon, if the extra is installed. They are used for names that lego does not supply."""
 
-    name, module, all = "lexicon", "lexicon", lexicon_providers
+    name = "lexicon"
+    module = "lexicon"
+    all = lexicon_providers
 
     @override
     def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:

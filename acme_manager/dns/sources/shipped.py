@@ -20,10 +20,10 @@ from acme_manager.dns.sources.base import BundledPluginSource, plugin_checksum, 
 from acme_manager.plugin_runner import plugin_file
 from acme_manager.shipped_plugin import SHIPPED, WEB, Shipped
 
-_WITHOUT_EFFECT = ("_SEQUENCE_INTERVAL",)  # lego's pause between challenges; ours do not wait for each other
+_WITHOUT_EFFECT = ("_SEQUENCE_INTERVAL",)  # lego's delay between challenges, which don't wait here
 
 
-_SHIPPED = {name: one for one in SHIPPED for name in (one.name, *one.also)}
+_SHIPPED = {name: plugin for plugin in SHIPPED for name in (plugin.name, *plugin.also)}
 
 
 @attrs.frozen
@@ -33,8 +33,8 @@ class ShippedSource(BundledPluginSource):
     name = "shipped"
 
     def __attrs_post_init__(self) -> None:
-        for one in SHIPPED:
-            plugin_checksum(plugin_file(one.name))
+        for plugin in SHIPPED:
+            plugin_checksum(plugin_file(plugin.name))
 
     @override
     def provider(self, name: str, environ: Mapping[str, str], lookup: Lookup) -> PatientProvider | None:
@@ -46,40 +46,46 @@ class ShippedSource(BundledPluginSource):
 
     @override
     def providers(self) -> Iterable[ProviderInfo]:
-        for name, one in sorted(_SHIPPED.items()):
+        for name, plugin in sorted(_SHIPPED.items()):
             yield ProviderInfo(
                 name=name,
-                tier=Tier.RECORDED if one.recorded else Tier.VERIFIED,
+                tier=Tier.RECORDED if plugin.recorded else Tier.VERIFIED,
                 source=self.name,
-                summary=one.summary,
-                variables=one.variables,
-                same_as=one.name if name != one.name else "",
+                summary=plugin.summary,
+                variables=plugin.variables,
+                same_as=plugin.name if name != plugin.name else "",
             )
 
 
 def read_variables(shipped: Shipped, environ: Mapping[str, str]) -> tuple[Mapping[str, str], Timing]:
-    """Return the environment of a plugin, and how long to wait for DNS.
+    """Return the environment and the propagation timing of a shipped plugin.
 
-    Raises ConfigInvalid for variables that are missing, and for those with its prefixes that it does not know.
+    Raises ConfigInvalid for missing variables, and for unknown variables that have one of the plugin's prefixes.
     """
-    known = [form for name in shipped.variables for form in (name, f"{name}_FILE")]
-    env = {name: environ[name] for name in known if environ.get(name)}
+    accepted_names = [form for name in shipped.variables for form in (name, f"{name}_FILE")]
+    env = {name: environ[name] for name in accepted_names if environ.get(name)}
     if set(WEB) <= set(shipped.variables):
         env |= web_variables(environ)
     settings = ProviderVariables(environ, "")
-    for name, what in shipped.required.items():
-        settings.needed(name, what)
+    for name, description in shipped.required.items():
+        settings.needed(name, description)
     if shipped.one_of and not any(map(settings.text, shipped.one_of)):
-        (name, what), *others = shipped.one_of.items()
+        (name, description), *others = shipped.one_of.items()
         alternatives = ", ".join(other for other, _ in others)
         settings.complain(
             name,
-            f"is not set in the server's environment or .env file; it must be {what}. Alternatives: {alternatives}",
+            f"is not set in the server's environment or .env file; it must be {description}. Alternatives: "
+            f"{alternatives}",
         )
     for name, value in sorted(environ.items()):
-        if value and name.startswith(shipped.prefixes) and name not in known and not name.endswith(_WITHOUT_EFFECT):
-            instead = which_instead(name, shipped.variables, shipped.name)
-            settings.complain(name, f"is not a variable of provider {shipped.name}{instead}")
+        if (
+            value
+            and name.startswith(shipped.prefixes)
+            and name not in accepted_names
+            and not name.endswith(_WITHOUT_EFFECT)
+        ):
+            suggestion = which_instead(name, shipped.variables, shipped.name)
+            settings.complain(name, f"is not a variable of provider {shipped.name}{suggestion}")
     timing = settings.timing(Timing(timeout=shipped.patience), shipped.prefixes[0])
     settings.check(f"DNS provider {shipped.name}")
     return env, timing
