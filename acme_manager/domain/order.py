@@ -121,5 +121,5 @@ def seen(before: CaOrder, now: CaOrder) -> CaOrder:
         finalized=before.finalized,
         looks=before.looks + 1 if is_same_status else 0,
         finalize=now.finalize or before.finalize,
-        authorizations=before.authorizations or now.authorizations,  # OpenBao and Vault leave out those that failed
+        authorizations=before.authorizations or now.authorizations,  # OpenBao and Vault omit failed ones
     )

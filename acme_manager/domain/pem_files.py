@@ -30,12 +30,12 @@ class SeenLeaf(msgspec.Struct, frozen=True):
 
 
 def certificates_in(text: str) -> Iterator[x509.Certificate]:
-    """Yield the certificates in a text, without those that can't be read."""
+    """Yield the readable certificates in a text."""
     yield from PkiFile(text.encode(errors="replace"), decrypt=False).certificates
 
 
 def leaves_in(content: bytes | PkiFile) -> Sequence[SeenLeaf]:
-    """Return the certificates in a file that belong to a service, without those of CAs.
+    """Return the certificates in a file that belong to a service, excluding CA certificates.
 
     Raises PkiFileError, which is a ValueError, if the file has no readable certificate.
     """

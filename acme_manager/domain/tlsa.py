@@ -57,7 +57,7 @@ class TlsaRecord(msgspec.Struct, frozen=True):
 
 
 class TlsaStatus(enum.StrEnum):
-    """What DANE clients conclude from the TLSA records of one name and port. The values are shared between nodes."""
+    """The result of DANE validation with the TLSA records of one name and port. The values are shared between nodes."""
 
     MATCH = "match"
     MISMATCH = "mismatch"
