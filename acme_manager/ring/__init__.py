@@ -1,10 +1,12 @@
-"""What makes several nodes one service: who is there, who leads, and the map that all of them share.
+"""Clustering: SWIM membership, leader election, and a map that is replicated to all nodes.
 
-One node leads at most, and only while most voters or storage agree. What it writes to the map, every node has soon, and
-a node that was away catches up. Nobody here knows what the map contains.
+At most one node is the leader, and only while a majority of the voters, or the fence record in storage, confirms it.
+The leader's writes to the shared map soon reach every node, and a node that was down catches up. This package does not
+interpret the contents of the map.
 
-Public modules: `node` is a node's place in the ring, with `settings` and `transport`; `fence_store` and
-`storage_guard.identity` are the ring's two records in storage; `seeds` reads the addresses of members. Begin with
-docs/internals/leadership.md, then `node.py` and `interfaces.py`. The folders `members`, `election` and `shared_map` are
-pure cores; `membership_driver.py`, `election_driver.py` and `replica.py` connect them to the network and the clock.
+Public modules: `node` is a node's interface to the cluster, with `settings` and `transport`; `fence_store` and
+`storage_guard.identity` are the cluster's two records in storage; `seeds` parses and resolves member addresses. Begin
+with docs/internals/leadership.md, then `node.py` and `interfaces.py`. The folders `members`, `election` and
+`shared_map` are state machines without I/O; `membership_driver.py`, `election_driver.py` and `replica.py` connect them
+to the network and the clock.
 """

@@ -1,7 +1,7 @@
-"""Every parameter of the ring: its default, its meaning, and the formula that uses it.
+"""The parameters of the gossip protocol, with their defaults and the formulas that use them.
 
-Times are in seconds. The defaults are memberlist's for a LAN; comments explain the exceptions. What an operator may
-change has a flag (`ring.memberlist.*`, `ring.*`); the rest is fixed by what the protocol promises to its peers.
+Times are in seconds. The defaults are memberlist's for a LAN; comments explain the exceptions. Parameters that an
+operator may change have a flag (`ring.memberlist.*`, `ring.*`). The others are fixed, because peers rely on them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SPOKEN = 2  # the version of memberlist's protocol that every node speaks
 _SERF = 2  # serf's delegate speaks versions 2 to 5
 
 _LABEL_HEADER = 2  # type byte and length
-_SEAL = 29  # version, nonce and tag of an encrypted packet; the ring may get its first key at any time
+_SEAL = 29  # version, nonce and tag; always reserved, as a key may be added at any time
 
 
 class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +50,7 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
     gossip_to_dead: float = 30.0  # dead members still get gossip for this long, to refute
     packet_budget: int = 1400  # bytes of a packet on the wire; a longer message is sent on its own
     max_message: int = 60_000  # bytes that fit into a datagram with all overhead; longer ones are rejected
-    # User messages that may wait. The 24 packets of an interval hold one large map entry each: this is half a second's.
+    # Maximum queued user messages: half a second's backlog, as each of an interval's 24 packets holds one large entry.
     max_queued: int = 64
 
     # --- push/pull: one member every push_pull_interval * scale; scale is 1 up to 32 members, +1 per doubling ---
@@ -70,10 +70,10 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
     join_backoff_min: float = 1.0
     join_backoff_max: float = 60.0
     rejoin_interval: float = 60.0  # +-20 %; 0: never again
-    leave_timeout: float = 20.0  # to announce the departure; cluster.py has an upper limit
+    leave_timeout: float = 20.0  # to announce the departure; node.py sets an upper limit
 
     # --- limits ---
-    max_members: int = 10_000  # including gone ones; the longest gone make room, then new members are rejected
+    max_members: int = 10_000  # including gone members; the oldest of those are evicted, then joins are rejected
     handoff_queue: int = 1024  # packets of map entries that may wait; more are dropped and counted
 
     # --- leadership: its other durations follow from this one (election/leases.py) ---
@@ -81,33 +81,33 @@ class RingConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def vsn(self) -> bytes:
-        """Our six versions: PMin, PMax, PCur, DMin, DMax, DCur."""
+        """This node's six protocol versions: PMin, PMax, PCur, DMin, DMax, DCur."""
         return bytes((1, 5, SPOKEN, min(self.delegate_version, _SERF), self.delegate_version, self.delegate_version))
 
     @property
     def payload_budget(self) -> int:
         """Bytes of a packet that are left for messages."""
-        label = _LABEL_HEADER + len(self.label.encode()) if self.label else 0
-        return self.packet_budget - label - _SEAL
+        label_bytes = _LABEL_HEADER + len(self.label.encode()) if self.label else 0
+        return self.packet_budget - label_bytes - _SEAL
 
     def transmits(self, members: int) -> int:
-        """Return how many times a message is sent in a ring of that many members."""
+        """Return how many times each gossip message is sent in a cluster of `member_count` members."""
         return max(self.retransmit_floor, self.retransmit_mult * math.ceil(math.log10(members + 1)))
 
     def push_pull_every(self, members: int) -> float:
-        """Return the seconds between two push/pulls in a ring of that many members."""
+        """Return the seconds between two push/pull exchanges in a cluster of `member_count` members."""
         scale = 1 if members <= 32 else math.ceil(math.log2(members) - 5) + 1
         return self.push_pull_interval * scale
 
     @classmethod
     def from_flags(cls, flags: Flags) -> RingConfig:
         """Return the configuration from the command line; flags that are not set have the defaults from above."""
-        given = flags.ring_memberlist
+        memberlist_flags = flags.ring_memberlist
         return cls(
-            label=str(given["cluster-label"]),
-            verify_label=not given["cluster-label-verification-disabled"],
-            delegate_version=cast("int", given["delegate-version"]),
-            **{field: cast("float", given[name]) for field, name in _FLAGGED.items()},  # type: ignore[arg-type]
+            label=str(memberlist_flags["cluster-label"]),
+            verify_label=not memberlist_flags["cluster-label-verification-disabled"],
+            delegate_version=cast("int", memberlist_flags["delegate-version"]),
+            **{field: cast("float", memberlist_flags[name]) for field, name in _FLAGGED.items()},  # type: ignore[arg-type]
         )
 
 

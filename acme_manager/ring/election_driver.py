@@ -1,4 +1,4 @@
-"""The driver of election/: its timer, its packets, the fence record, and the scopes that end with a term."""
+"""Connects the election state machine to its timer, the network and the fence record, and cancels leader-only work."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from acme_manager.domain import formats
 from acme_manager.errors import NotLeader, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.observability.deduplication import Told
 from acme_manager.ports.clock import Clock
-from acme_manager.ring.election import messages as ballots
+from acme_manager.ring.election import messages as election_messages
 from acme_manager.ring.election.fence import Candidate, Fence
 from acme_manager.ring.election.leadership import HANDING_OVER, Leadership
 from acme_manager.ring.election.messages import (
@@ -35,15 +35,15 @@ from acme_manager.util.concurrency import Alarm
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
-ELECTED_BY = 10.0  # seconds after which something keeps the voters from electing a leader, or this node from it
-_AGAIN = 0.05  # seconds
+ELECTED_BY = 10.0  # without a leader for longer, the election is blocked or this node is cut off
+_AGAIN = 0.05
 
 
 class ElectionDriver:
-    """One node's part in leadership. `run` must be running.
+    """Runs the leader election on one node. `run` must be running.
 
-    Everything except reading and writing the fence record happens immediately and in order, so nothing can come between
-    an event and its consequences.
+    Everything except reading and writing the fence record happens immediately and in order, so no other task can run
+    between an event and its consequences.
     """
 
     def __init__(  # noqa: PLR0913 each dependency is explicit
@@ -71,17 +71,19 @@ class ElectionDriver:
         self._alarm = Alarm(core.deadline, self._tick)
         self.run = self._alarm.run
         self._scopes: set[trio.CancelScope] = set()
-        self.changed = trio.lowlevel.ParkingLot()  # for those who wait until the leader changes, also to none
+        self.changed = trio.lowlevel.ParkingLot()  # also woken when the leader is lost
         self._shown: Fence | None = None
         self._leaderless_since = trio.current_time()
         self.unwritten = Told(
             _log,
             "can't confirm that the leader lock (fence record) was written to storage; check that storage is available",
-        )  # has the reason
+        )  # `reason` holds the last error
         self._claims = False  # whether this node tries to take over without a majority
         self._confirming = trio.Lock()
-        self._readings, self._confirmed = 0, 0  # by `confirm`: how many have begun, and which was the last to end
-        self._confirmed_at = -math.inf  # when that one began
+        # Fence reads by `confirm_leadership`, numbered from 1.
+        self._readings = 0
+        self._confirmed = 0
+        self._confirmed_at = -math.inf  # of the last finished read
         self.trouble: str | None = None  # why the last read of the fence record failed
         self.terms_begun = 0
         self.terms_lost = 0
@@ -89,7 +91,10 @@ class ElectionDriver:
     # --- for the layers above
 
     def term(self) -> int | None:
-        """Return the term that this node leads at this very moment, by arithmetic alone; None if it doesn't."""
+        """Return the term that this node leads right now, or None.
+
+        Compares only times, so it never depends on a timer.
+        """
         return self._core.leads(trio.current_time())
 
     def leader(self) -> str | None:
@@ -102,14 +107,14 @@ class ElectionDriver:
         return self._core.fence
 
     def elsewhere(self) -> str | None:
-        """Return who leads, as storage shows, if no leader can be reached from here."""
+        """Return the leader according to storage, if no leader has been reachable for EXPECTED_ELECTION_SECONDS."""
         now = trio.current_time()
         return self._core.leads_elsewhere(now) if now - self._leaderless_since >= ELECTED_BY else None
 
     def outlook(self, *, after: float = 0.0) -> str:
-        """Return when this node takes over, and why, or what keeps it from that.
+        """Describe when this node will take over, or why it can't.
 
-        Empty if there is nothing to tell, or it has known a leader less than `after` seconds ago.
+        Return an empty string if there is nothing to report, or a leader was known within `min_leaderless_seconds`.
         """
         now = trio.current_time()
         if now - self._leaderless_since < after:
@@ -119,7 +124,8 @@ class ElectionDriver:
                 f"another node in the cluster already has the name '{self._name}'; give each node a unique "
                 "-ring.instance-id"
             )
-        if (leader := self._core.leads_elsewhere(now)) is not None:
+        leader = self._core.leads_elsewhere(now)
+        if leader is not None:
             return (
                 f"'{leader}' is the leader according to storage, but can't be reached from this node; check the "
                 "network between the nodes"
@@ -127,19 +133,19 @@ class ElectionDriver:
         return self._countdown(now)
 
     def _countdown(self, now: float) -> str:
-        left = self._core.takes_over_in(now)
-        if left is None:
+        remaining_seconds = self._core.takes_over_in(now)
+        if remaining_seconds is None:
             return ""
         return (
-            f"no leader has answered for {now - self._leaderless_since:.0f} s; this node takes over in {left:.0f} s "
-            "unless one answers"
+            f"no leader has answered for {now - self._leaderless_since:.0f} s; this node takes over in "
+            f"{remaining_seconds:.0f} s unless one answers"
         )
 
     @contextmanager
     def leading(self) -> Iterator[int]:
-        """Guard a block that only the leader may run, and yield the term. It is cancelled when leadership is lost.
+        """Guard a block that only the leader may run, and yield the term. Losing leadership cancels the block.
 
-        Raises `why_not()` if this node does not lead at the start, and NotLeader if the block was cancelled.
+        Raises Unavailable if this node is not the leader at the start, and NotLeader if the block was cancelled.
         """
         term = self.term()
         if term is None:
@@ -166,19 +172,24 @@ class ElectionDriver:
             await self._until(lambda term=term: self.term() != term)  # type: ignore[misc]
 
     async def confirm(self, *, recent: float = 0.0) -> None:
-        """Reread the fence record to check that this node still leads. Raises `why_not()` or StorageUnavailable.
+        """Reread the fence record to check that this node still leads. Raises Unavailable, such as StorageUnavailable.
 
-        Callers that come while it is being read share the next reading. One that has succeeded will do as well if it
-        began at most `recent` seconds ago.
+        Callers that arrive during a read share the next read. A successful read that began at most `max_age` seconds
+        ago is reused.
         """
         if self.term() is None:
             raise self._why_not()
-        asked, since = self._readings, trio.current_time() - recent
+        reads_before_call = self._readings
+        oldest_accepted_start = trio.current_time() - recent
         async with self._confirming:
-            if self._confirmed <= asked and (self._confirmed_at <= since or self.trouble is not None):
-                self._readings, began = (number := self._readings + 1), trio.current_time()
+            last_read_is_unusable = self._confirmed_at <= oldest_accepted_start or self.trouble is not None
+            if self._confirmed <= reads_before_call and last_read_is_unusable:
+                read_number = self._readings + 1
+                started_at = trio.current_time()
+                self._readings = read_number
                 await self._read()
-                self._confirmed, self._confirmed_at = number, began
+                self._confirmed = read_number
+                self._confirmed_at = started_at
         if self.trouble is not None:
             raise StorageUnavailable(
                 "the leader lock can't be read from storage, so this node may no longer be the leader: "
@@ -190,8 +201,8 @@ class ElectionDriver:
     # --- events
 
     def receive_untrusted(self, body: bytes) -> None:
-        """Handle a packet's body. Raises BadPacket."""
-        sender, message = ballots.parse_untrusted(body)
+        """Parse and handle an election message. Raises BadPacket."""
+        sender, message = election_messages.parse_untrusted(body)
         self._perform(self._core.receive(sender, message, trio.current_time()))
 
     def members_changed(self, peers: Iterable[Candidate]) -> None:
@@ -204,17 +215,17 @@ class ElectionDriver:
         self._perform(self._core.forget(name, trio.current_time()))
 
     def resign(self) -> bool:
-        """Hand over if this node leads, and return whether it did. It won't lead again, but continues to vote."""
-        leads = self.term() is not None
+        """Hand over leadership, and return True if this node was the leader. The node still votes, but never leads."""
+        was_leader = self.term() is not None
         self._perform(self._core.resign(trio.current_time()))
-        return leads
+        return was_leader
 
     async def handed_over(self) -> None:
         """Wait until another node leads. The caller sets a timeout."""
         await self._until(lambda: self.leader() not in {None, self._name})
 
     async def vacate(self) -> None:
-        """After `resign`, note in the fence record that nobody leads: then the next node starts without the others."""
+        """After `resign`, mark the fence record as vacant, so that the next node can start without the others."""
         while (write := self._core.vacate(*await self._fences.read())) is not None:
             if await self._fences.write(write.fence, write.expected) is Written.OK:
                 _log.info(
@@ -223,7 +234,7 @@ class ElectionDriver:
                     term=write.fence.term,
                 )
                 return
-            await trio.sleep(_AGAIN)  # a last write of the term was still on its way, or the read was late
+            await trio.sleep(_AGAIN)  # a last write of the term was still in flight, or the read was stale
 
     # --- internal
 
@@ -234,7 +245,7 @@ class ElectionDriver:
         for effect in effects:
             match effect:
                 case Send():
-                    self._transport.send_ballot(effect.to, ballots.encode(self._name, effect.message))
+                    self._transport.send_ballot(effect.to, election_messages.encode(self._name, effect.message))
                 case ReadFence():
                     self._nursery.start_soon(self._read)
                 case WriteFence():
@@ -248,7 +259,9 @@ class ElectionDriver:
                 case LeaderChanged():
                     _log.info("leader changed", leader=effect.name or "", term=effect.term)
                     if effect.name:
-                        self.trouble, self.unwritten.reason = None, ""  # the new leader has written the record
+                        # the new leader has written the record
+                        self.trouble = None
+                        self.unwritten.reason = ""
                     else:
                         self._leaderless_since = trio.current_time()
                     self.changed.unpark_all()
@@ -260,8 +273,9 @@ class ElectionDriver:
 
     def _tell_claim(self, fence: Fence) -> None:
         """Log when this node begins to take over."""
-        claims, self._claims = self._claims, fence.claimant == self._name
-        if self._claims and not claims:
+        was_claiming = self._claims
+        self._claims = fence.claimant == self._name
+        if self._claims and not was_claiming:
             _log.warning(
                 "the cluster has no quorum and no leader: too few nodes are reachable for an election. This node "
                 "will make itself the leader after a delay (the waits field), unless a leader responds first. Start "
@@ -278,7 +292,7 @@ class ElectionDriver:
         self.changed.unpark_all()
 
     async def _until(self, found: Callable[[], T | None]) -> T:
-        """Wait until `found` returns a true value, which may only change when the leader does."""
+        """Wait until `condition` returns a true value, and return it. Only a leader change triggers a new check."""
         while not (value := found()):
             await self.changed.park()
         await trio.lowlevel.checkpoint()
@@ -290,14 +304,14 @@ class ElectionDriver:
         except (Unavailable, ValueError) as error:
             if self.trouble != str(error):
                 self.trouble = str(error)
-                if not isinstance(error, WrongStorage):  # which has been logged already
+                if not isinstance(error, WrongStorage):  # WrongStorage has been logged already
                     _log.warning(
                         "can't read the leader lock (fence record); no leader can be elected until storage is "
                         "readable. Check that storage is running and unsealed",
                         error=self.trouble,
                     )
             now = trio.current_time()
-            if isinstance(error, WrongStorage) and self.term() is not None:  # there is no record that it could keep
+            if isinstance(error, WrongStorage) and self.term() is not None:  # treat the record as gone: the term ends
                 self._perform(self._core.fence_read(None, 0, now))
             else:
                 self._perform(self._core.fence_unreadable(now))

@@ -1,7 +1,7 @@
 """The interfaces through which the parts of a node call each other.
 
 `Ring` (node.py) builds the parts from the bottom up: gossip, shared map, storage guard, election, peer discovery. Each
-part receives the finished parts below it as constructor arguments. Events and questions that go upward are passed to
+part receives the finished parts below it as constructor arguments. Events and queries that go upward are passed to
 `Ring`, through a listener or status interface. A part must not call those interfaces from its constructor.
 """
 
@@ -28,7 +28,7 @@ class MapTransport(Protocol):
         """Gossip a payload. Return False if the payload could not be queued."""
 
     def announce(self, own: bool) -> None:
-        """Send the map's summary to some members. `own` is True if this node made the changes."""
+        """Send the map's summary to some members. `is_local_change` is True if this node made the changes."""
 
     def any_peer(self) -> Member | None:
         """Return a random live peer, or None if there is no peer."""
@@ -69,7 +69,7 @@ class MapAccess(Protocol):
         """Write an entry as the leader. Raises Unavailable on any other node."""
 
     def watch(self, prefix: str, changed: Changed) -> AbstractContextManager[None]:
-        """Call `changed` for each existing key with the prefix, then for each change until the block ends."""
+        """Call `on_change` for each existing key with the prefix, then for each change until the block ends."""
 
 
 # --- implemented by the storage guard

@@ -1,7 +1,6 @@
-"""The driver of members/membership.py: packets, TCP exchanges, its timer, and events for the layers above.
+"""Connects the SWIM state machine (members/membership.py) to packets, TCP exchanges, a timer and event listeners.
 
-Inside memberlist's user messages, nodes send each other payloads of a kind, each from a node of one cluster: about the
-election, and about the shared map.
+Election and shared map payloads travel inside memberlist's user messages, tagged with their kind and their cluster.
 """
 
 from __future__ import annotations
@@ -45,13 +44,13 @@ from acme_manager.util.concurrency import Alarm
 
 _log = structlog.get_logger(__name__)
 
-_MAX_EXCHANGES = 32  # push/pulls and TCP probes of ours in progress; more are dropped and counted
-_ANSWER_PATIENCE = 10.0  # seconds to receive a request and send the reply, as in memberlist
-_BLOCKED = 5  # answers in a row over TCP only; a single one follows from a lost packet
-_QUIET = 60.0  # seconds before the same rejection is logged again
+_MAX_EXCHANGES = 32  # outgoing push/pulls and TCP probes; more are dropped and counted
+_ANSWER_PATIENCE = 10.0  # to receive a request and send the reply, as in memberlist
+_BLOCKED = 5  # consecutive acks over TCP only; a single one just means a lost packet
+_QUIET = 60.0  # before the same rejection is logged again
 _MAX_QUIET = 1000
-_MOST_HEARD = 20_000  # addresses; without a key, anyone can forge some
-_ANNOUNCE_TO = 8  # random members; each that learns something does the same, which reaches 2,999 of 3,000
+_MOST_HEARD = 20_000  # without encryption, anyone can forge source addresses
+_ANNOUNCE_TO = 8  # random members; each that learns of a change does the same, reaching 2,999 of 3,000
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -67,7 +66,7 @@ class Exchanges:
 
 
 class Swim:
-    """One node's part in membership. The `loops` must run. It tells the node of events immediately, in their order."""
+    """Runs SWIM membership on one node, and reports events immediately and in order. All `loops` must be running."""
 
     def __init__(  # noqa: PLR0913 each dependency is explicit
         self,
@@ -82,8 +81,9 @@ class Swim:
         nursery: trio.Nursery,
         rng: random.Random,
     ) -> None:
-        self.core, self._rng = core, rng
-        self.unknown = 0  # payloads that arrived
+        self.core = core
+        self._rng = rng
+        self.unknown = 0
         self.exchanges = Exchanges()
         self._settings = settings
         self._config = settings.config
@@ -95,19 +95,19 @@ class Swim:
         self._nursery = nursery
         self._alarm = Alarm(core.deadline, self._tick)
         serve = partial(self._wire.serve, self._answer, _ANSWER_PATIENCE)
-        self.loops = (self._alarm.run, self._read, serve, self._compare)  # if one raises, the node can't go on
+        self.loops = (self._alarm.run, self._read, serve, self._compare)  # an exception is fatal
         self._under_way = 0
         self._left = trio.Event()
-        self._said = ExpiringCache[bool](_QUIET, _MAX_QUIET)  # rejections that have been logged
-        self.heard: dict[Address, float] = {}  # when we last heard from an address, in monotonic seconds
+        self._said = ExpiringCache[bool](_QUIET, _MAX_QUIET)
+        self.heard: dict[Address, float] = {}  # by address, in monotonic seconds
 
     # --- for the layers above
 
     def broadcast(self, key: str, payload: bytes) -> bool:
-        """Gossip a payload; see Membership.broadcast."""
-        told = self.core.broadcast(key, payload, trio.current_time())
+        """Gossip a payload; see SwimMembership.broadcast."""
+        queued = self.core.broadcast(key, payload, trio.current_time())
         self._alarm.moved()
-        return told
+        return queued
 
     def set_seeds(self, addresses: Sequence[Address]) -> None:
         """Replace the addresses through which this node joins the cluster."""
@@ -130,11 +130,11 @@ class Swim:
         return bool(self.core.has_namesake and self._directory.peers())
 
     async def leave(self) -> None:
-        """Announce that this node leaves, and return when that has been sent. The caller sets a timeout."""
+        """Announce that this node leaves, and wait until the message has been sent. The caller sets a timeout."""
         if self._config.delegate_version:
-            own = self.core.member(self._settings.name)
-            assert own is not None
-            self.broadcast("serf leave", leave_intent(self._settings.name, own.incarnation * 1000))
+            local_member = self.core.member(self._settings.name)
+            assert local_member is not None
+            self.broadcast("serf leave", leave_intent(self._settings.name, local_member.incarnation * 1000))
             await trio.sleep(2 * self._config.gossip_interval)
         self.perform(self.core.leave(trio.current_time()))
         if not self.core.left():
@@ -161,7 +161,7 @@ class Swim:
             self._left.set()
 
     def perform(self, effects: Iterable[Effect]) -> None:
-        """Perform the core's effects."""
+        """Perform the effects that the membership state machine returned."""
         for effect in effects:
             match effect:
                 case SendPacket():
@@ -181,8 +181,8 @@ class Swim:
     def _changed(self, change: StatusChanged) -> None:
         member = change.member
         if member.status is not change.before:
-            say = _log.warning if member.status in {MemberStatus.SUSPECT, MemberStatus.DEAD} else _log.info
-            say(f"member {member.status.name.lower()}", member=member.name, address=member.address[0])
+            log = _log.warning if member.status in {MemberStatus.SUSPECT, MemberStatus.DEAD} else _log.info
+            log(f"member {member.status.name.lower()}", member=member.name, address=member.address[0])
         self._listener.member_changed(member)
 
     def _refused(self, refused: Refused) -> None:
@@ -259,12 +259,12 @@ class Swim:
             case Ping() if question.node in {"", self._settings.name}:
                 await reply(Ack(sequence=question.sequence))
             case User():
-                answer = self._answer_to(question.payload)
-                if answer is not None:
-                    await reply(User(answer))
+                response = self._answer_to(question.payload)
+                if response is not None:
+                    await reply(User(response))
 
     def _state(self, *, join: bool) -> StateMessage:
-        # serf reads the user state as its own, and logs errors about any other
+        # serf parses the user state in its own format, and logs errors about any other
         state = b"" if self._config.delegate_version else self._digest()
         self.exchanges.states_sent += 1
         self.exchanges.states_sent_bytes += len(state)
@@ -281,13 +281,14 @@ class Swim:
     # --- payloads to others
 
     def any_peer(self) -> Member | None:
-        """Return one of the other nodes that are alive, at random."""
+        """Return a random live peer, or None if there is no peer."""
         peers = self._directory.peers()
         return self._rng.choice(peers) if peers else None
 
     def send_ballot(self, name: str, body: bytes) -> None:
-        """Send a member a vote or a lease. It may get lost, but not all of them where only TCP gets through."""
-        if (member := self._directory.get(name)) is None:
+        """Send an election message to a member, over TCP if UDP seems blocked. Delivery is not guaranteed."""
+        member = self._directory.get(name)
+        if member is None:
             return
         payload = bytes([PayloadKind.LEADERSHIP]) + body
         if self.core.by_stream(name):
@@ -296,22 +297,23 @@ class Swim:
             self._tell(member, payload)
 
     def announce(self, own: bool) -> None:
-        """Send some members a summary of this copy, so that they fetch what they lack. `own`: this node changed it.
+        """Send the map's summary to some members, so that they fetch the entries that they lack.
 
-        If there are only a few, the first node notifies them all; passing it on is only worthwhile if there are more.
+        In a small cluster, the node that made the change notifies all members, so relayed changes are not announced.
         """
         peers = self._directory.peers()
         if not own and len(peers) <= _ANNOUNCE_TO:
             return
-        digest = self._digest()
+        summary_payload = self._digest()
         for peer in self._rng.sample(peers, min(len(peers), _ANNOUNCE_TO)):
-            self._tell(peer, digest)
+            self._tell(peer, summary_payload)
 
     async def _compare(self) -> None:
-        """Send a random member a summary of this copy, now and then; if its own differs, it starts a sync."""
+        """Periodically send the map's summary to a random member, which starts a sync if its own summary differs."""
         while True:
             await trio.sleep(self._rng.uniform(*self._settings.compare_period))
-            if (peer := self.any_peer()) is not None:
+            peer = self.any_peer()
+            if peer is not None:
                 self._tell(peer, self._digest())
 
     async def ask(self, peer: Member, question: bytes) -> bytes:
@@ -330,36 +332,39 @@ class Swim:
     # --- payloads from others
 
     def _delivered(self, payload: bytes, source: Address) -> None:
-        """Take a payload that arrived in a packet."""
-        read = self._belonging.read_untrusted(payload)
-        if read is None:
+        """Pass a payload from a packet to its listener, unless it comes from another cluster."""
+        content = self._belonging.read_untrusted(payload)
+        if content is None:
             return
-        kind, body = read[:1], read[1:]
+        kind = content[:1]
+        body = content[1:]
         try:
             if kind == bytes([PayloadKind.LEADERSHIP]):
                 self._listener.ballot_received(body)
             elif kind == bytes([PayloadKind.ENTRIES]):
                 self._listener.entries_received(body)
             elif kind == bytes([PayloadKind.DIGEST]):
-                self._met(read, source)
+                self._met(content, source)
             else:
                 self.unknown += 1
         except BadPacket:
             self.unknown += 1
 
     def _met(self, state: bytes, address: Address) -> None:
-        """Take the user state of the member at an address."""
+        """Pass a map summary to the listener, if it comes from the address of a live peer."""
         peers = [peer for peer in self._directory.peers() if peer.address == address]
         if peers and state[:1] == bytes([PayloadKind.DIGEST]):
             self._listener.summary_received(peers[0], state[1:])
 
     def _answer_to(self, payload: bytes) -> bytes | None:
-        """Return the reply to a request over TCP; that to a vote or a lease is empty."""
-        read = self._belonging.read_untrusted(payload)
-        if read is not None and read[:1] == bytes([PayloadKind.LEADERSHIP]):
-            self._listener.ballot_received(read[1:])
-            return b""
-        if read is None or read[:1] != bytes([PayloadKind.SYNC_REQUEST]):
-            self.unknown += read is not None
+        """Handle a TCP user message, and return the reply: empty for an election message, None if rejected."""
+        content = self._belonging.read_untrusted(payload)
+        if content is None:
             return None
-        return bytes([PayloadKind.SYNC_REPLY]) + self._listener.sync_requested(read[1:])
+        if content[:1] == bytes([PayloadKind.LEADERSHIP]):
+            self._listener.ballot_received(content[1:])
+            return b""
+        if content[:1] != bytes([PayloadKind.SYNC_REQUEST]):
+            self.unknown += 1
+            return None
+        return bytes([PayloadKind.SYNC_REPLY]) + self._listener.sync_requested(content[1:])

@@ -1,7 +1,7 @@
-"""Every metric of the ring: read from the node when scraped, and counted nowhere else.
+"""The cluster's Prometheus metrics, computed from the node's statistics at each scrape.
 
-Names and labels are the Go original's, and so is the meaning of push and pull: a push is a state received, a pull one
-sent. Metrics that it does not have begin with `acme_manager_ring_`.
+Names and labels are the Go original's, and so is the meaning of push and pull: a push is a received state, a pull a
+sent state. Metrics that the original does not have begin with `acme_manager_ring_`.
 """
 
 from __future__ import annotations
@@ -18,27 +18,35 @@ from acme_manager.observability.metrics import PREFIX
 from acme_manager.ports.cluster import Cluster
 
 _RING = "acme-manager"  # the value of the label `name`
-_LEADER, _FOLLOWER, _UNKNOWN = 1, 2, 0
+_LEADER = 1
+_FOLLOWER = 2
+_UNKNOWN = 0
 _STATE_BYTES = "Bytes of replicated cluster state in full gossip state exchanges"
 
 
 class RingCollector(Collector):
-    """All metrics of the ring, for one registry."""
+    """The Prometheus collector for all cluster and gossip metrics."""
 
     def __init__(self, ring: Cluster) -> None:
         self._ring = ring
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        figures, members = self._ring.statistics(), self._ring.members()
-        yield from _memberlist(figures)
-        yield from _transport(figures["traffic"], figures["refusals"])
+        stats = self._ring.statistics()
+        members = self._ring.members()
+        yield from _memberlist(stats)
+        yield from _transport(stats["traffic"], stats["refusals"])
         yield from _members(members)
-        yield from self._leadership(figures)
-        yield from _own(figures)
+        yield from self._leadership(stats)
+        yield from _own(stats)
 
     def _leadership(self, figures: Mapping[str, Any]) -> Iterator[Metric]:
-        role = _LEADER if self._ring.leads() else _FOLLOWER if self._ring.leader() else _UNKNOWN
+        if self._ring.leads():
+            role = _LEADER
+        elif self._ring.leader():
+            role = _FOLLOWER
+        else:
+            role = _UNKNOWN
         yield _gauge("node_role", "Role of this node: 1 leader, 2 follower, 0 no leader is known", role)
         read_only = {_RING: role == _UNKNOWN}
         yield _gauge(
@@ -53,79 +61,89 @@ class RingCollector(Collector):
 
 
 def _memberlist(figures: Mapping[str, Any]) -> Iterator[Metric]:
-    entries, exchanges, queue = figures["map"], figures["exchanges"], figures["queue"]
-    census, client = figures["members"], "memberlist_client_"
-    tried, done = entries["writes_tried"], entries["writes_done"]
+    map_stats = figures["map"]
+    exchanges = figures["exchanges"]
+    queue = figures["queue"]
+    member_counts = figures["members"]
+    prefix = "memberlist_client_"
+    writes_attempted = map_stats["writes_tried"]
+    writes_succeeded = map_stats["writes_done"]
     dropped = queue["dropped"] + figures["membership"]["user_refused"]
-    for name, help, value in (
-        ("cas_attempt", "Attempted writes to the replicated cluster state", tried),
-        ("cas_success", "Successful writes to the replicated cluster state", done),
-        ("cas_failure", "Rejected writes to the replicated cluster state", tried - done),
+    for name, help_text, value in (
+        ("cas_attempt", "Attempted writes to the replicated cluster state", writes_attempted),
+        ("cas_success", "Successful writes to the replicated cluster state", writes_succeeded),
+        ("cas_failure", "Rejected writes to the replicated cluster state", writes_attempted - writes_succeeded),
         (
             "messages_to_broadcast_dropped",
             "Gossip messages dropped because the queue was full or the message was too large",
             dropped,
         ),
-        ("received_broadcasts", "Gossip packets with state changes received", entries["received"]),
-        ("received_broadcasts_bytes", "Bytes received in gossip packets with state changes", entries["received_bytes"]),
+        ("received_broadcasts", "Gossip packets with state changes received", map_stats["received"]),
+        (
+            "received_broadcasts_bytes",
+            "Bytes received in gossip packets with state changes",
+            map_stats["received_bytes"],
+        ),
         (
             "received_broadcasts_dropped",
             "Gossip packets with state changes dropped because the queue was full",
-            entries["dropped"],
+            map_stats["dropped"],
         ),
         (
             "received_broadcasts_invalid",
             "Gossip packets with state changes that could not be decoded",
-            entries["invalid"],
+            map_stats["invalid"],
         ),
         ("state_pushes", "Full gossip state exchanges received from other nodes", exchanges["states_received"]),
         ("state_pushes_bytes", f"{_STATE_BYTES} received", exchanges["states_received_bytes"]),
         ("state_pulls", "Full gossip state exchanges sent to other nodes", exchanges["states_sent"]),
         ("state_pulls_bytes", f"{_STATE_BYTES} sent", exchanges["states_sent_bytes"]),
     ):
-        yield _counter(client + name, help, value)
-    for name, help, value in (
+        yield _counter(prefix + name, help_text, value)
+    for name, help_text, value in (
         (
             "cluster_members_count",
             "Cluster members that are alive or suspected of being down",
-            census["alive"] + census["suspect"],
+            member_counts["alive"] + member_counts["suspect"],
         ),
         (
             "cluster_node_health_score",
             "Gossip health score of this node; 0 is healthy, higher is worse",
             figures["health_score"],
         ),
-        ("kv_store_count", "Keys in the replicated cluster state", sum(entries["keys"].values())),
+        ("kv_store_count", "Keys in the replicated cluster state", sum(map_stats["keys"].values())),
         (
             "pending_key_notifications",
             "Received gossip packets with state changes that wait to be processed",
-            entries["waiting"],
+            map_stats["waiting"],
         ),
     ):
-        yield _gauge(client + name, help, value)
-    kinds, by_kind = Counter(entries["keys"]) + Counter(entries["tombstones"]), dict.fromkeys(entries["keys"], 0)
-    explained = "Keys in the replicated cluster state by key prefix, including tombstones of deleted keys"
-    yield _gauge("kv_keys", explained, kinds, "type")
-    remembered, forgotten = by_kind | entries["tombstones"], by_kind | entries["tombstones_removed"]
+        yield _gauge(prefix + name, help_text, value)
+    key_counts = Counter(map_stats["keys"]) + Counter(map_stats["tombstones"])
+    zero_counts = dict.fromkeys(map_stats["keys"], 0)
+    key_count_help = "Keys in the replicated cluster state by key prefix, including tombstones of deleted keys"
+    yield _gauge("kv_keys", key_count_help, key_counts, "type")
+    tombstones = zero_counts | map_stats["tombstones"]
+    purged_tombstones = zero_counts | map_stats["tombstones_removed"]
     yield _gauge(
-        client + "kv_store_value_tombstones",
+        prefix + "kv_store_value_tombstones",
         "Tombstones of deleted keys in the replicated cluster state",
-        remembered,
+        tombstones,
         "key",
     )
     yield _counter(
-        client + "kv_store_value_tombstones_removed",
+        prefix + "kv_store_value_tombstones_removed",
         "Tombstones of deleted keys that were purged from the replicated cluster state",
-        forgotten,
+        purged_tombstones,
         "key",
     )
-    waiting = client + "messages_in_broadcast_queue"
-    yield _gauge(waiting, "Messages waiting to be gossiped", {"gossip": queue["length"]}, "queue")
-    yield _gauge(f"{waiting}_bytes", "Bytes waiting to be gossiped", {"gossip": queue["bytes"]}, "queue")
+    queue_metric = prefix + "messages_in_broadcast_queue"
+    yield _gauge(queue_metric, "Messages waiting to be gossiped", {"gossip": queue["length"]}, "queue")
+    yield _gauge(f"{queue_metric}_bytes", "Bytes waiting to be gossiped", {"gossip": queue["bytes"]}, "queue")
 
 
 def _transport(traffic: Mapping[str, int], refusals: Mapping[str, int]) -> Iterator[Metric]:
-    for name, help, value in (
+    for name, help_text, value in (
         ("incoming_streams", "Incoming TCP connections", traffic["streams_in"]),
         ("outgoing_streams", "Outgoing TCP connections", traffic["streams_out"]),
         ("outgoing_stream_errors", "Outgoing TCP connections that failed", traffic["streams_unopened"]),
@@ -152,23 +170,24 @@ def _transport(traffic: Mapping[str, int], refusals: Mapping[str, int]) -> Itera
             traffic["streams_failed"],
         ),
     ):
-        yield _counter(f"memberlist_tcp_transport_{name}", f"{help} (cluster gossip)", value)
+        yield _counter(f"memberlist_tcp_transport_{name}", f"{help_text} (cluster gossip)", value)
 
 
 def _members(members: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     members = list(members)
     states = Counter((_RING, member["state"]) for member in members)
-    oldest: dict[tuple[str, ...], float] = {}
+    oldest_heartbeats: dict[tuple[str, ...], float] = {}
     for member in members:
         if "heartbeat" in member:
-            key, at = (_RING, member["state"]), member["heartbeat"].timestamp()
-            oldest[key] = min(at, oldest.get(key, at))
+            key = (_RING, member["state"])
+            timestamp = member["heartbeat"].timestamp()
+            oldest_heartbeats[key] = min(timestamp, oldest_heartbeats.get(key, timestamp))
     tokens = sum(len(member["tokens"]) for member in members)
     yield _gauge("ring_members", "Cluster members by state", states, "name", "state")
     yield _gauge(
         "ring_oldest_member_timestamp",
         "Unix time of the oldest heartbeat among the cluster members in each state",
-        oldest,
+        oldest_heartbeats,
         "name",
         "state",
     )
@@ -178,18 +197,23 @@ def _members(members: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
-    owned = {_RING: 1 + (figures["term"] is not None)}
+    tokens_owned = {_RING: 1 if figures["term"] is None else 2}
     yield _gauge(
-        "ring_member_tokens_owned", "Hash ring tokens that this node owns: 2 on the leader, otherwise 1", owned, "name"
+        "ring_member_tokens_owned",
+        "Hash ring tokens that this node owns: 2 on the leader, otherwise 1",
+        tokens_owned,
+        "name",
     )
     yield _gauge(
         "ring_member_tokens_to_own",
         "Hash ring tokens that this node should own: 2 on the leader, otherwise 1",
-        owned,
+        tokens_owned,
         "name",
     )
     yield _counter("ring_member_heartbeats", "Cluster heartbeats of this node", {_RING: figures["heartbeats"]}, "name")
-    refusals, entries, traffic = figures["refusals"], figures["map"], figures["traffic"]
+    rejections = figures["refusals"]
+    map_stats = figures["map"]
+    traffic = figures["traffic"]
     yield _gauge(
         "ring_unencrypted",
         "1 if the gossip port accepts unencrypted traffic and other hosts can reach it, otherwise 0",
@@ -206,14 +230,14 @@ def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
         "Nodes that share this cluster's gossip encryption key but use different storage",
         len(figures["strangers"]),
     )
-    for metric, help, value in (
+    for metric, help_text, value in (
         (
             "packets_unauthenticated",
             "Gossip packets dropped because of a wrong encryption key or cluster label",
-            refusals["unauthenticated"],
+            rejections["unauthenticated"],
         ),
-        ("packets_bad", "Gossip packets and connections dropped because they could not be read", refusals["bad"]),
-        ("messages_unknown", "Gossip messages dropped because their type is unknown", refusals["unknown"]),
+        ("packets_bad", "Gossip packets and connections dropped because they could not be read", rejections["bad"]),
+        ("messages_unknown", "Gossip messages dropped because their type is unknown", rejections["unknown"]),
         (
             "streams_refused",
             "Incoming gossip connections closed because too many were open",
@@ -225,16 +249,16 @@ def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
             "Gossip connections to other nodes skipped because too many were in progress",
             figures["exchanges"]["dropped"],
         ),
-        ("syncs", "Successful synchronizations of the replicated cluster state with another node", entries["syncs"]),
+        ("syncs", "Successful synchronizations of the replicated cluster state with another node", map_stats["syncs"]),
         (
             "syncs_failed",
             "Failed synchronizations of the replicated cluster state with another node",
-            entries["syncs_failed"],
+            map_stats["syncs_failed"],
         ),
         (
             "entries_synced",
             "Entries of the replicated cluster state received by synchronization instead of gossip",
-            entries["entries_synced"],
+            map_stats["entries_synced"],
         ),
         (
             "probes_failed",
@@ -262,17 +286,18 @@ def _own(figures: Mapping[str, Any]) -> Iterator[Metric]:
             figures["membership"]["pauses"],
         ),
     ):
-        yield _counter(f"ring_{metric}", help, value)
+        yield _counter(f"ring_{metric}", help_text, value)
 
 
 def _metric(
     family: type[GaugeMetricFamily | CounterMetricFamily], name: str, help: str, values: Any, *labels: str
 ) -> Metric:
-    """Return a metric with its value or, if it has labels, with one value for each of theirs."""
+    """Build a metric from a single value or, if it has labels, from a mapping of label values to values."""
     metric = family(f"{PREFIX}_{name}", help, labels=labels)
-    for of, value in values.items() if labels else [((), values)]:
-        metric.add_metric([of] if isinstance(of, str) else of, value)
+    for label_values, value in values.items() if labels else [((), values)]:
+        metric.add_metric([label_values] if isinstance(label_values, str) else label_values, value)
     return metric
 
 
-_gauge, _counter = partial(_metric, GaugeMetricFamily), partial(_metric, CounterMetricFamily)
+_gauge = partial(_metric, GaugeMetricFamily)
+_counter = partial(_metric, CounterMetricFamily)

@@ -1,4 +1,4 @@
-"""One node of the ring, as the rest of the program sees it: the shared map, the leader, and the members.
+"""One cluster node, as the rest of the program sees it: the shared map, the leader, and the members.
 
 `Ring` builds the parts, routes events between them (see interfaces.py), and runs a few periodic tasks.
 """
@@ -63,16 +63,16 @@ from acme_manager.util.concurrency import Bell, background
 
 _log = structlog.get_logger(__name__)
 
-_HAND_OVER = 1.5  # seconds that a shutdown waits for a successor, or for storage to note that there is none
-_GOODBYE = 1.5  # and, at most, for the departure to be announced
-_SUCCESSOR_PATIENCE = 1.0  # seconds that a stopping leader waits for a successor
-_GO_BY_RECORDS = 0.1  # seconds between two looks at what members say about themselves, however many there are
-_NAMED = 10  # strangers
+_HAND_OVER = 1.5  # at shutdown: to find a successor, or to mark the fence record as vacant
+_GOODBYE = 1.5  # at shutdown: to announce the departure
+_SUCCESSOR_PATIENCE = 1.0  # how long a stopping leader waits for a successor
+_GO_BY_RECORDS = 0.1  # between two evaluations of the node records, however many change
+_NAMED = 10
 _FENCE_KEY = "ring/fence"
 
 
 class Ring(Cluster):
-    """The ports Cluster and SharedMap, for a node among others. Created by `open_ring`."""
+    """Implements the Cluster and SharedMap ports for one node of a cluster. Created by `open_ring`."""
 
     def __init__(
         self,
@@ -86,43 +86,50 @@ class Ring(Cluster):
         nursery: trio.Nursery,
         on_forget: Callable[[str], None],
     ) -> None:
-        now, config = trio.current_time(), settings.config
+        now = trio.current_time()
+        config = settings.config
         self.settings = settings
         self.address = settings.address.advertised(transport.address)
-        self.transport, self.clock = transport, clock
+        self.transport = transport
+        self.clock = clock
         self._nursery = nursery
         self._on_forget = on_forget
-        self.ready = trio.Event()  # the others' state is here, there are no others, or waiting for it timed out
+        self.ready = trio.Event()  # set when the cluster state has arrived, this node is alone, or the wait timed out
         self.heartbeats = 0
         self._api_url = settings.api_url
         self._outdated: set[str] = set()  # members that can't read everything in storage
         self.belonging = Belonging(lambda _origin: self._describe())
         self.wire = Wire(transport, settings.envelope)
         membership = Membership(config, self.name, self.address, encode_meta(self._api_url), rng, now)
-        copy = ReplicatedMap()
-        self.directory = Directory(self.name, membership, copy.get, now)
+        local_map = ReplicatedMap()
+        self.directory = Directory(self.name, membership, local_map.get, now)
         self.swim = Swim(
             settings,
             membership,
             wire=self.wire,
             directory=self.directory,
             belonging=self.belonging,
-            map_summary=partial(encode_summary, copy),
+            map_summary=partial(encode_summary, local_map),
             listener=self,
             nursery=nursery,
             rng=rng,
         )
         self.replica = replica = Replica(
             settings,
-            copy,
+            local_map,
             transport=self.swim,
             add_origin=self.belonging.sign,
             leadership=self,
             starts=int(clock.now().timestamp()),
         )
-        self.get, self.items, self.watch = replica.get, replica.items, replica.watch  # the port SharedMap
-        self.put, self.put_all, self.remove = replica.put, replica.put_all, replica.remove
-        core = Leadership(settings.lease, self.name, rng, now)
+        # the port SharedMap
+        self.get = replica.get
+        self.items = replica.items
+        self.watch = replica.watch
+        self.put = replica.put
+        self.put_all = replica.put_all
+        self.remove = replica.remove
+        state_machine = Leadership(settings.lease, self.name, rng, now)
         if settings.force_new_cluster:
             _log.warning(
                 "FORCING A NEW CLUSTER: this node becomes the only node that votes in leader elections. This is "
@@ -133,7 +140,7 @@ class Ring(Cluster):
                     "force a new cluster again"
                 ),
             )
-            core.force_new_cluster()
+            state_machine.force_new_cluster()
         self._storage = StorageWatch(
             settings,
             fences,
@@ -146,10 +153,10 @@ class Ring(Cluster):
         )
         self.election = ElectionDriver(
             self.name,
-            core,
+            state_machine,
             fences=self._storage,
             transport=self.swim,
-            shared_map=copy,
+            shared_map=local_map,
             listener=self,
             why_not=self.why_not,
             clock=clock,
@@ -168,7 +175,7 @@ class Ring(Cluster):
         )
 
     async def start(self) -> None:
-        """Start all parts. The one that listens to the network starts last, so that nothing arrives too early."""
+        """Start all parts. The network listener starts last, so that no message arrives too early."""
         for loop in (self.election.run, *self.replica.loops):
             self._nursery.start_soon(loop)
         self.belonging.found(await self.storage.first_look())
@@ -186,12 +193,12 @@ class Ring(Cluster):
             self._describe()
 
     def _describe(self) -> None:
-        """Announce where the API is, and which cluster this node is in."""
+        """Gossip this node's API URL and cluster origin."""
         meta = encode_meta(self._api_url, self.belonging.origin)
         self.swim.update_meta(meta)
 
     async def hand_over(self) -> None:
-        """Give up leadership, and wait until another node has it, or it is noted that none has.
+        """Resign as leader, and wait until another node leads or the fence record is marked as vacant.
 
         The caller sets a timeout.
         """
@@ -227,7 +234,7 @@ class Ring(Cluster):
 
     @override
     async def wait_for(self, stamp: str) -> None:
-        """Raises InvalidRequest if it is not a valid stamp."""
+        """Wait until the local map has all writes up to a stamp. Raises InvalidRequest if the stamp is malformed."""
         term, _, sequence = stamp.partition(".")
         if not (term.isascii() and term.isdigit() and sequence.isascii() and sequence.isdigit()):
             raise InvalidRequest(
@@ -271,13 +278,18 @@ class Ring(Cluster):
 
     @override
     def members(self) -> Sequence[Mapping[str, Any]]:
-        leader, voters, format, found = self.leader(), self.voters, self.format(), []
+        leader = self.leader()
+        voters = self.voters
+        data_format = self.format()
+        descriptions = []
         for member in sorted(self.directory.members(), key=lambda member: member.name):
             record = self.directory.record(member.name)
             if member.status is MemberStatus.LEFT and record is None and parse_meta(member.meta) is not None:
-                continue  # it removed its record, because it should not be shown after shutdown
-            found.append(shown(member, record, self.heard(member), leader=leader, voters=voters, format=format))
-        return found
+                continue  # the node removed its record, so that it is not shown after shutdown
+            descriptions.append(
+                shown(member, record, self.heard(member), leader=leader, voters=voters, format=data_format)
+            )
+        return descriptions
 
     @override
     def format(self) -> int:
@@ -290,7 +302,10 @@ class Ring(Cluster):
 
     @override
     def forget(self, name: str) -> None:
-        """Raises `why_not()` unless this node leads, since the leader's view is what counts."""
+        """Remove a gone node from the cluster.
+
+        Raises Unavailable on a follower, because only the leader's view counts.
+        """
         if not self.leads():
             raise self.why_not()
         member = self.directory.get(name)
@@ -312,8 +327,9 @@ class Ring(Cluster):
 
     @override
     def statistics(self) -> Mapping[str, Any]:
-        """Return a snapshot. Counters run since startup; sizes are in bytes unless named otherwise."""
-        copy, fence = self.replica.copy, self.fence
+        """Return the current statistics. Counters run since startup; sizes are in bytes unless named otherwise."""
+        local_map = self.replica.copy
+        fence = self.fence
         return {
             "ready": self.ready.is_set(),
             "encrypted": not self.wire.envelope.keyring.reads_plaintext,
@@ -330,8 +346,8 @@ class Ring(Cluster):
             "heartbeats": self.heartbeats,
             **self.swim.core.statistics(),
             "map": {
-                "keys": dict(copy.sizes),
-                "tombstones": dict(copy.deleted),
+                "keys": dict(local_map.sizes),
+                "tombstones": dict(local_map.deleted),
                 "tombstones_removed": dict(self.replica.tombstones_removed),
                 "waiting": self.replica.waiting,
                 **attrs.asdict(self.replica.tally),
@@ -342,7 +358,7 @@ class Ring(Cluster):
         }
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Use other keys from the next message on. Add a key on all nodes before making it the primary one on any."""
+        """Use new keys from the next message on. Add a key on all nodes before making it the primary key on any."""
         self.wire.envelope = attrs.evolve(self.wire.envelope, keyring=keyring)
         _warn_if_open(self)
 
@@ -357,10 +373,10 @@ class Ring(Cluster):
     @property
     def fence(self) -> Fence | None:
         """The fence record of the newest known term."""
-        # The list of voters changes within a term, and only the leader sees every version. So of two records of one
-        # term, the published one is newer.
-        known = [fence for fence in (self._published_fence(), self.election.fence) if fence is not None]
-        return max(known, key=lambda fence: fence.term, default=None)
+        # The voter list changes within a term, and only the leader sees every version. So of two records of one term,
+        # the published record is newer.
+        records = [fence for fence in (self._published_fence(), self.election.fence) if fence is not None]
+        return max(records, key=lambda fence: fence.term, default=None)
 
     def _published_fence(self) -> Fence | None:
         value = self.replica.copy.get(_FENCE_KEY)
@@ -371,23 +387,24 @@ class Ring(Cluster):
         return None
 
     def heard(self, member: Member) -> datetime | None:
-        """Return when a member last gave this node a sign of life: a packet, or the news that it is alive."""
-        now, signs = trio.current_time(), [self.swim.heard.get(member.address)]
+        """Return when this node last received a packet from a member, or learned that the member is alive."""
+        now = trio.current_time()
+        contact_times = [self.swim.heard.get(member.address)]
         if member.name == self.name:
-            signs.append(now)
+            contact_times.append(now)
         elif member.status is MemberStatus.ALIVE:
-            signs.append(member.since)
-        at = max((sign for sign in signs if sign is not None), default=None)
-        return None if at is None else self.clock.now() - timedelta(seconds=now - at)
+            contact_times.append(member.since)
+        last_contact = max((contact_time for contact_time in contact_times if contact_time is not None), default=None)
+        return None if last_contact is None else self.clock.now() - timedelta(seconds=now - last_contact)
 
     @property
     def is_open(self) -> bool:
-        """Whether strangers may take part: plaintext is read, and other hosts can reach the address."""
+        """Whether anyone can join: plaintext is accepted, and other hosts can reach the gossip address."""
         return self.wire.envelope.keyring.reads_plaintext and not self.settings.address.on_loopback
 
     @override
     def why_not(self) -> Unavailable:
-        """Return why this node can't write: the most specific reason that applies."""
+        """Return the most specific error that explains why this node can't write."""
         if self.storage.trouble is not None:
             return self.storage.trouble
         leader = self.election.leader()
@@ -401,41 +418,48 @@ class Ring(Cluster):
                 "few seconds",
                 1.0,
             )
-        if (cut_off := self.cut_off()) is not None:
-            outlook = self.election.outlook()
-            return NoQuorum(f"{cut_off}; {outlook}") if outlook else cut_off
-        if trouble := self.election.trouble or self.election.unwritten.reason:
+        quorum_error = self.cut_off()
+        if quorum_error is not None:
+            status = self.election.outlook()
+            return NoQuorum(f"{quorum_error}; {status}") if status else quorum_error
+        storage_error = self.election.trouble or self.election.unwritten.reason
+        if storage_error:
             return StorageUnavailable(
-                f"there is no leader, and none can be elected while storage is unavailable: {trouble}"
+                f"there is no leader, and none can be elected while storage is unavailable: {storage_error}"
             )
-        outlook = self.election.outlook(after=ELECTED_BY) or "one will be elected within seconds"
-        there = self.election.elsewhere()
-        return NotLeader(outlook if there else f"there is currently no leader; {outlook}", there)
+        status = self.election.outlook(after=ELECTED_BY) or "one will be elected within seconds"
+        unreachable_leader = self.election.elsewhere()
+        message = status if unreachable_leader else f"there is currently no leader; {status}"
+        return NotLeader(message, unreachable_leader)
 
     def cut_off(self, *well: MemberStatus) -> NoQuorum | None:
-        """Return which voters are missing if those that are alive, or in another of these states, are no majority."""
-        voters, well = self.voters, (MemberStatus.ALIVE, *well)
-        here = [name for name in voters if (member := self.directory.get(name)) and member.status in well]
-        if not voters or len(here) >= majority(len(voters)):
+        """Return an error naming the missing voters, unless a majority is alive or has one of the given statuses."""
+        voters = self.voters
+        well = (MemberStatus.ALIVE, *well)
+        reachable = [name for name in voters if (member := self.directory.get(name)) and member.status in well]
+        if not voters or len(reachable) >= majority(len(voters)):
             return None
-        gone = ", ".join(name for name in voters if name not in here)
+        unreachable = ", ".join(name for name in voters if name not in reachable)
         return NoQuorum(
-            f"only {len(here)} of {len(voters)} voting nodes can be reached, which is no quorum; unreachable: {gone}"
+            f"only {len(reachable)} of {len(voters)} voting nodes can be reached, which is no quorum; unreachable: "
+            f"{unreachable}"
         )
 
     # --- events from membership
 
     def stranger_met(self, stranger: Member) -> None:
-        """Remember a node of another cluster, and tell the others."""
+        """Remember a node of another cluster, and publish it in this node's record."""
         self.belonging.met(stranger, trio.current_time())
         self.say_record()
         if self.ready.is_set():
             self.search.must_visit()
 
     def member_changed(self, member: Member) -> None:
-        """Go by a member's new state."""
-        if not self.belonging.origin.storage and (origin := origin_of(member.meta)).joined:
-            self.belonging.found(origin.storage)
+        """Apply a member's new state to the cluster identity, the replica and the election."""
+        if not self.belonging.origin.storage:
+            origin = origin_of(member.meta)
+            if origin.joined:
+                self.belonging.found(origin.storage)
         self.directory.noted(member, trio.current_time())
         if (not self.replica.synced.is_set() or self.belonging.waits) and self.directory.is_peer(member):
             self.replica.sync_soon(member)
@@ -463,8 +487,8 @@ class Ring(Cluster):
 
     def _members_changed(self) -> None:
         self.belonging.members_changed(self.directory.ours())
-        electorate = list(self.directory.electorate(self.storage.format(), self.storage.identity))
-        outdated = {peer.name for peer in electorate if peer.outdated and peer.present}
+        election_peers = list(self.directory.electorate(self.storage.format(), self.storage.identity))
+        outdated = {peer.name for peer in election_peers if peer.outdated and peer.present}
         for name in outdated - self._outdated:
             _log.warning(
                 "a node runs a version that is too old for the storage format, and can't become leader; upgrade that "
@@ -472,7 +496,7 @@ class Ring(Cluster):
                 member=name,
             )
         self._outdated = outdated
-        self.election.members_changed(electorate)
+        self.election.members_changed(election_peers)
         self.storage.members_changed()
 
     # --- events from leadership
@@ -494,7 +518,7 @@ class Ring(Cluster):
             self.replica.sync_soon(leader)
 
     def publish_fence(self) -> None:
-        """Publish who holds token 0 and who is a voter: other nodes have no reason to read the record in storage."""
+        """Publish the fence record in the shared map, so that followers know the voters without reading storage."""
         if self.election.fence is not None and self.election.term() is not None:
             with suppress(Unavailable):
                 self.replica.write(_FENCE_KEY, json.dumps(fence_to_json(self.election.fence)).encode())
@@ -502,21 +526,21 @@ class Ring(Cluster):
     # --- periodic tasks
 
     async def _watch_records(self) -> None:
-        """As the leader, go by what members say about themselves as soon as they say it."""
-        news = Bell()
+        """As the leader, apply changes of the members' node records as soon as they arrive."""
+        record_changed = Bell()
 
-        def changed(key: str, _value: bytes | None) -> None:
+        def on_change(key: str, _value: bytes | None) -> None:
             if key.endswith(f"/{member_registry.FACT}") and self.election.term() is not None:
-                news.ring()
+                record_changed.ring()
 
-        with self.replica.watch("member/", changed):
+        with self.replica.watch("member/", on_change):
             while True:
-                await news.wait()
+                await record_changed.wait()
                 self._members_changed()
                 await trio.sleep(_GO_BY_RECORDS)
 
     async def _begin(self) -> None:
-        """Take part fully once this node has what it needs for that."""
+        """Mark this node as ready once peer discovery has finished."""
         await self.search.over()
         self.directory.we_joined(trio.current_time())
         self.ready.set()
@@ -531,9 +555,10 @@ class Ring(Cluster):
             self._members_changed()
 
     def say_record(self) -> None:
-        """Publish what this node says about itself."""
-        found = self.belonging.strangers(trio.current_time())
-        strangers = sorted(f"{one.name} ({join_host_port(*one.address)})" for one in found)  # who may have our names
+        """Publish this node's NodeRecord in the shared map."""
+        foreign_nodes = self.belonging.strangers(trio.current_time())
+        # Include the address, because a foreign node may have the same name as a member.
+        labels = sorted(f"{node.name} ({join_host_port(*node.address)})" for node in foreign_nodes)
         record = member_registry.NodeRecord(
             version=__version__,
             token=member_registry.token_of(self.name),
@@ -542,7 +567,7 @@ class Ring(Cluster):
             trouble=str(self.storage.trouble or ""),
             storage=self.storage.identity,
             reads=self.settings.reads,
-            strangers=tuple(strangers[:_NAMED]),
+            strangers=tuple(labels[:_NAMED]),
         )
         self.replica.put_fact(member_registry.FACT, msgspec.msgpack.encode(record))
 
@@ -559,10 +584,10 @@ async def open_ring(
     resolve: Resolve | None = None,
     on_forget: Callable[[str], None] = lambda _address: None,
 ) -> AsyncIterator[Ring]:
-    """Take part in the ring for the duration of a block. Does not wait for other nodes: see `Ring.ready`.
+    """Run a cluster node for the duration of a block. Does not wait for other nodes: see `Ring.ready`.
 
     At the end, the node hands over leadership and announces that it leaves, within 3 s. If the socket is lost, the
-    block ends with that error: a member that no longer listens is worse than a dead one.
+    block ends with that error: a member that no longer listens is worse than a dead member.
 
     `on_forget` is called with the IP address of each member that an administrator removes through this node.
     """
@@ -587,9 +612,9 @@ async def open_ring(
         try:
             yield ring
         finally:
-            dying = trio.current_effective_deadline() == -math.inf
-            goodbye = min(_GOODBYE, settings.config.leave_timeout)
-            with trio.move_on_after(0 if dying else _HAND_OVER + goodbye, shield=True):
+            is_cancelled = trio.current_effective_deadline() == -math.inf
+            leave_timeout = min(_GOODBYE, settings.config.leave_timeout)
+            with trio.move_on_after(0 if is_cancelled else _HAND_OVER + leave_timeout, shield=True):
                 with trio.move_on_after(_HAND_OVER):
                     await ring.hand_over()
                 await ring.leave()
@@ -598,7 +623,7 @@ async def open_ring(
 def _warn_if_open(ring: Ring) -> None:
     address = ring.settings.address
     if address.on_loopback:
-        # Without an API URL it runs alone anyway.
+        # A node without an API URL runs alone anyway.
         log = _log.warning if ring.settings.api_url and not address.chosen else _log.info
         log(
             "cluster gossip listens on loopback only, so no other host can join; for a multi-node cluster, set "

@@ -1,4 +1,4 @@
-"""The driver of shared_map/: this node's copy of the shared map, kept equal to those of the others."""
+"""Keeps this node's copy of the shared map in sync with the other nodes, using gossip and delta sync."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ from acme_manager.util.concurrency import Bell
 _log = structlog.get_logger(__name__)
 
 
-_SYNC_PATIENCE = 5.0  # seconds for one request and its reply: up to 256 KiB each, over a slow link
-_GOSSIP_PATIENCE = 0.1  # seconds to wait for gossip before asking the leader
+_SYNC_PATIENCE = 5.0  # for a request and its reply: up to 256 KiB each, over a slow link
+_GOSSIP_PATIENCE = 0.1  # before syncing with the leader
 _ASK_AGAIN = 0.5
-_TIMES = 3  # repetitions: packets get lost, and a node that has everything sends no reply
-_PAUSES = Pauses(0.2, 1.0)  # between two announcements
+_TIMES = 3  # packets get lost, and a node that is up to date sends no reply
+_PAUSES = Pauses(0.2, 1.0)
 _EXPIRE_EVERY = 60.0
 
 
 class Announcements:
-    """Sends announcements, the first at once. They get rarer while changes keep coming: each may cost others a sync.
+    """Announces map changes: first immediately, then with backoff, because each announcement may cost peers a sync.
 
-    `announce` is told whether this node made the changes. `run` must be running.
+    The argument of `announce` is True if this node made the changes. `run` must be running.
     """
 
     def __init__(self, announce: Callable[[bool], None]) -> None:
@@ -55,28 +55,35 @@ class Announcements:
         self._wanted = trio.Event()
 
     def soon(self, *, own: bool) -> None:
-        """Announce that there are changes. `own`: this node made them, and no other node announces them."""
-        self._left, self._fresh, self._own = _TIMES, True, self._own or own
+        """Schedule an announcement.
+
+        `is_local_change` means that this node made the change, so no other announces it.
+        """
+        self._left = _TIMES
+        self._fresh = True
+        self._own = self._own or own
         self._wanted.set()
 
     async def run(self) -> None:
         """Send the announcements when they are due, forever."""
-        pauses = iter(_PAUSES)
+        delays = iter(_PAUSES)
         while True:
             await self._wanted.wait()
-            own, self._fresh = self._own, False
+            is_local_change = self._own
+            self._fresh = False
             self._left -= 1
             if not self._left:
-                self._wanted, self._own = trio.Event(), False
-            self._announce(own)
-            await trio.sleep(next(pauses))
+                self._wanted = trio.Event()
+                self._own = False
+            self._announce(is_local_change)
+            await trio.sleep(next(delays))
             if not self._fresh:
-                pauses = iter(_PAUSES)
+                delays = iter(_PAUSES)
 
 
 @attrs.define(kw_only=True, eq=False)
 class Tally:
-    """Counters of what happened to the map since startup."""
+    """Counters of the shared map's writes, packets and syncs since startup."""
 
     writes_tried: int = 0
     writes_done: int = 0
@@ -84,7 +91,7 @@ class Tally:
     received_bytes: int = 0
     invalid: int = 0
     dropped: int = 0  # packets dropped because too many were waiting
-    syncs: int = 0  # successful syncs that we started
+    syncs: int = 0  # successful syncs that this node started
     syncs_failed: int = 0
     syncs_answered: int = 0  # requests from others
     entries_synced: int = 0  # entries received by sync, whichever side started it
@@ -96,9 +103,9 @@ def encode_summary(copy: ReplicatedMap) -> bytes:
 
 
 class Replica:
-    """This node's copy. The `loops` must run.
+    """This node's replica of the shared map. All `loops` must be running.
 
-    `starts` is a number that grows with every start of this node, such as the time. It stamps the node's own facts.
+    `start_counter` grows with every start of this node; the start time will do. It stamps the node's own attributes.
     """
 
     def __init__(
@@ -124,55 +131,61 @@ class Replica:
         self._starts = starts
         self._reconciled: int | None = None
         self._seen = GapDetector()
-        self._watchers, self._arrivals = Watchers(), PartAssembler(self.copy.get)
+        self._watchers = Watchers()
+        self._arrivals = PartAssembler(self.copy.get)
         self._changed = trio.lowlevel.ParkingLot()
         self._arrived, self._waiting = trio.open_memory_channel[bytes](settings.config.handoff_queue)
-        self._due: dict[str, tuple[Member, bytes]] = {}  # members to sync with, and the root that each has reported
+        self._due: dict[str, tuple[Member, bytes]] = {}  # by name: the peer, and the root hash that it reported
         self._announcements = Announcements(transport.announce)
         self._asked = Bell()
         self._asking_leader = trio.Lock()
-        self._replicating, self._replicated = trio.Lock(), ZERO
+        self._replicating = trio.Lock()
+        self._replicated = ZERO
         self.loops = (self._take_in, self._sync_when_due, self._announcements.run, self._forget_deletions)
 
     # --- for the layers above
 
     def watch(self, prefix: str, changed: Changed) -> AbstractContextManager[None]:
-        """Call `changed` at once for all keys with a prefix, and then for each change, while the block runs."""
+        """Call `on_change` immediately for all keys with a prefix, and then for each change, while the block runs."""
         return self._watchers.watch(prefix, changed, self.items(prefix))
 
     def get(self, key: str) -> bytes | None:
-        """Return a value, None if there is none or parts of it are missing."""
-        raw = self.copy.get(key)
-        return None if raw is None else join(raw, self.copy.get)
+        """Return a key's value, or None if the key or any part of its value is missing."""
+        raw_value = self.copy.get(key)
+        return None if raw_value is None else join(raw_value, self.copy.get)
 
     def items(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         """Yield the keys with a prefix, and their values. Entries may change meanwhile."""
-        for key, raw in self.copy.items(prefix):
-            if not is_part(key) and (value := join(raw, self.copy.get)) is not None:
+        for key, raw_value in self.copy.items(prefix):
+            if not is_part(key) and (value := join(raw_value, self.copy.get)) is not None:
                 yield key, value
 
     def put(self, key: str, value: bytes) -> None:
-        """Write a value of any size as the leader. Raises as `write`."""
-        old = parts_of(self.copy.get(key))
-        raw, beside = split(key, value)
-        for name, part in beside.items():
-            self.write(name, part)
-        self.write(key, raw)
-        self._remove([name for name in old if name not in beside])
+        """Write a value of any size as the leader. Raises the same errors as `write`."""
+        old_part_keys = parts_of(self.copy.get(key))
+        raw_value, parts = split(key, value)
+        for part_key, part in parts.items():
+            self.write(part_key, part)
+        self.write(key, raw_value)
+        self._remove([part_key for part_key in old_part_keys if part_key not in parts])
 
     def put_all(self, values: Mapping[str, bytes]) -> None:
-        """Write those values as the leader that are new. The other nodes get them by a sync. Raises as `write`."""
-        term, new = self._term_for(*values), dict[str, bytes]()
+        """Write the changed values as the leader. Other nodes fetch them by sync. Raises the same errors as `write`."""
+        term = self._term_for(*values)
+        changed_values = dict[str, bytes]()
         for key, value in values.items():
-            raw = self.copy.get(key)
-            if len(value) > MAX_VALUE or parts_of(raw):
+            raw_value = self.copy.get(key)
+            if len(value) > MAX_VALUE or parts_of(raw_value):
                 if value != self.get(key):
                     self.put(key, value)
-            elif value != raw:
-                new[key] = value
-        first = self.copy.next_stamp(term).sequence
+            elif value != raw_value:
+                changed_values[key] = value
+        first_sequence = self.copy.next_stamp(term).sequence
         try:
-            entries = [Entry(key, Stamp(term, number), value) for number, (key, value) in enumerate(new.items(), first)]
+            entries = [
+                Entry(key, Stamp(term, sequence), value)
+                for sequence, (key, value) in enumerate(changed_values.items(), first_sequence)
+            ]
         except ValueError as error:
             raise InvalidRequest(str(error)) from error
         self._news(self.copy.merge(entries, trio.current_time()))
@@ -180,16 +193,19 @@ class Replica:
         self._announcements.soon(own=True)
 
     def remove(self, key: str) -> None:
-        """Delete a key as the leader. Raises as `write`."""
-        old = parts_of(self.copy.get(key))
+        """Delete a key as the leader. Raises the same errors as `write`."""
+        old_part_keys = parts_of(self.copy.get(key))
         self.write(key, None)
-        self._remove(old)
+        self._remove(old_part_keys)
 
     def reconciled(self, term: int) -> None:
-        """Report that this copy matches storage in a term that this node leads, so old deletions may be forgotten."""
+        """Record that this copy matches storage in this leader's term, which allows purging old tombstones.
+
+        Also deletes orphaned parts of large values.
+        """
         self._reconciled = term
         if self.copy.sizes[KIND]:
-            with suppress(Unavailable):  # the next leader does it
+            with suppress(Unavailable):  # the next leader cleans up instead
                 self._remove(orphans(self.copy.items()))
 
     def _remove(self, keys: Iterable[str]) -> None:
@@ -202,25 +218,25 @@ class Replica:
         self.tally.writes_done += 1
 
     def put_fact(self, name: str, value: bytes) -> None:
-        """Publish a fact about this node as `member/<its name>/<name>`, which others can only read."""
+        """Publish an attribute of this node as `member/<node name>/<name>`. Other nodes can only read it."""
         key = self._facts + name
         self._own[key] = value
         if self.copy.get(key) != value:
             self._write(key, value, self.copy.next_fact_stamp(key, self._starts))
 
     def remove_facts(self) -> None:
-        """Delete all facts about this node."""
+        """Delete all published attributes of this node."""
         for key in tuple(self._own):
             del self._own[key]
             self._write(key, None, self.copy.next_fact_stamp(key, self._starts))
 
     async def wait_for(self, stamp: Stamp) -> None:
-        """Return once this copy has everything up to a stamp. If gossip does not bring it, ask the leader."""
+        """Wait until this copy has all writes up to a stamp. If gossip does not bring them, sync with the leader."""
         with trio.move_on_after(_GOSSIP_PATIENCE):
             while not self._has(stamp):
                 await self._changed.park()
         while not self._has(stamp):
-            async with self._asking_leader:  # another task may have fetched it while this one waited
+            async with self._asking_leader:  # another task may have synced while this one waited
                 leader = self._leadership.other_leader()
                 if self._has(stamp):
                     return
@@ -233,24 +249,25 @@ class Replica:
         return self._seen.until >= stamp or (self._leadership.term() is not None and self.copy.highest >= stamp)
 
     async def replicated(self) -> None:
-        """Return once another node has all that is in this copy now, or there is none: as the leader, ask one."""
+        """As the leader, sync with a peer until it has all current writes. Return immediately if there is no peer."""
         stamp = self.copy.highest
         while self._replicated < stamp:
             async with self._replicating:  # callers that come meanwhile share the next sync
                 if self._replicated >= stamp:
                     return
-                reached, peer = self.copy.highest, self._transport.any_peer()
+                synced_stamp = self.copy.highest
+                peer = self._transport.any_peer()
                 if peer is None:
                     return
                 if await self._sync(peer):
-                    self._replicated = reached
+                    self._replicated = synced_stamp
                 else:
                     await trio.sleep(_ASK_AGAIN)
 
     # --- events
 
     def receive(self, body: bytes) -> None:
-        """Queue a packet of entries. If too many are waiting, it is dropped."""
+        """Queue a packet of entries, or drop it if the queue is full."""
         self.tally.received += 1
         self.tally.received_bytes += len(body)
         try:
@@ -272,7 +289,7 @@ class Replica:
             self.synced.set()
 
     def sync_soon(self, peer: Member, root: bytes = b"") -> None:
-        """Sync with a peer as soon as no other sync is in progress. `root`: the peer's, if known."""
+        """Sync with a peer as soon as no other sync is in progress. `root_hash` is the peer's, if known."""
         self._due[peer.name] = (peer, root)
         self._asked.ring()
 
@@ -288,18 +305,23 @@ class Replica:
     async def _forget_deletions(self) -> None:
         while True:
             await trio.sleep(_EXPIRE_EVERY)
-            before, term = Counter(self.copy.deleted), self._leadership.term()
+            counts_before = Counter(self.copy.deleted)
+            term = self._leadership.term()
             if self.copy.expire(trio.current_time(), leading=term is not None and term == self._reconciled):
-                self.tombstones_removed.update(before - self.copy.deleted)
+                self.tombstones_removed.update(counts_before - self.copy.deleted)
 
     def _term_for(self, *keys: str) -> int:
+        """Count the write attempts, and return the leader's term.
+
+        Raises Unavailable, or InvalidRequest for a member key.
+        """
         self.tally.writes_tried += len(keys)
         term = self._leadership.term()
         if term is None:
             raise self._leadership.why_not()
-        if fact := next(filter(is_fact, keys), None):
+        if member_key := next(filter(is_fact, keys), None):
             raise InvalidRequest(
-                f"internal error: the leader tried to write the per-node key '{fact}'; report this as a bug"
+                f"internal error: the leader tried to write the per-node key '{member_key}'; report this as a bug"
             )
         return term
 
@@ -312,6 +334,7 @@ class Replica:
         self._spread([entry], own=True)
 
     def _news(self, entries: Iterable[Entry]) -> None:
+        """Notify watchers and waiters of changed entries, and restore overwritten attributes of this node."""
         entries = list(entries)
         if not entries:
             return
@@ -325,11 +348,11 @@ class Replica:
                 self.put_fact(entry.key.removeprefix(self._facts), self._own[entry.key])
 
     def _spread(self, entries: Iterable[Entry], *, own: bool = False) -> None:
-        """Send entries to all nodes: by gossip, or, if they are too long or too many, by having others sync."""
+        """Gossip entries to all nodes. If they are too long or too many, announce them so that the peers sync."""
         for entry in entries:
             payload = bytes([PayloadKind.ENTRIES]) + encode([entry])
-            short = len(payload) <= self._config.max_message
-            if not (short and self._transport.broadcast(entry.key, self._add_origin(payload))):
+            fits_in_packet = len(payload) <= self._config.max_message
+            if not (fits_in_packet and self._transport.broadcast(entry.key, self._add_origin(payload))):
                 self._announcements.soon(own=own)
 
     async def _take_in(self) -> None:
@@ -339,9 +362,9 @@ class Replica:
             except BadPacket:
                 self.tally.invalid += 1
             else:
-                news = self.copy.merge(entries, trio.current_time())
-                self._news(news)
-                self._spread(news)
+                new_entries = self.copy.merge(entries, trio.current_time())
+                self._news(new_entries)
+                self._spread(new_entries)
 
     def _take_synced(self, changes: list[Entry]) -> None:
         if changes:
@@ -358,14 +381,15 @@ class Replica:
                     await self._sync(peer)
 
     async def _sync(self, peer: Member) -> bool:
-        """Sync with a peer. Return whether it succeeded: then this copy has all that the peer had at the start."""
-        sync, before = Sync(), self.copy.highest
+        """Sync with a peer. Return True on success: then this copy has every entry that the peer had at the start."""
+        sync = Sync()
+        stamp_at_start = self.copy.highest
         request: Request | None = sync.start(self.copy)
         try:
             while request is not None:
-                question = bytes([PayloadKind.SYNC_REQUEST]) + encode(request)
+                payload = bytes([PayloadKind.SYNC_REQUEST]) + encode(request)
                 with trio.fail_after(_SYNC_PATIENCE):
-                    reply = await self._transport.ask(peer, question)
+                    reply = await self._transport.ask(peer, payload)
                 if reply[:1] != bytes([PayloadKind.SYNC_REPLY]):
                     raise BadPacket("the answer is not a delta sync reply")
                 parsed = parse_untrusted(REPLY, reply[1:])
@@ -384,5 +408,5 @@ class Replica:
         self.synced.set()
         leader = self._leadership.other_leader()
         if leader is not None and leader.name == peer.name:
-            self._seen.complete(before)
+            self._seen.complete(stamp_at_start)
         return True

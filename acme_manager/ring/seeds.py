@@ -1,4 +1,4 @@
-"""Members to join: how `-ring.join-members` specifies them, and their current addresses."""
+"""Parses and resolves seeds: the addresses of members to join, as in `-ring.join-members`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from acme_manager.ring.types import Address
 _log = structlog.get_logger(__name__)
 
 DEFAULT_PORT = 7946
-_PATIENCE = 5.0  # seconds for all names together; the rest is looked up next time
+_PATIENCE = 5.0  # for all names together; unresolved names are retried next time
 
 
 class SeedLookup(enum.StrEnum):
@@ -35,7 +35,7 @@ class SeedLookup(enum.StrEnum):
 
 
 class Seed(msgspec.Struct, frozen=True):
-    """A member to join. `expected` is false for a guess, whose failure to resolve is not logged."""
+    """The address of a member to join. `expected` is False for a guessed seed, whose lookup failures are not logged."""
 
     lookup: SeedLookup
     host: str
@@ -73,21 +73,21 @@ def parse_seed(text: str) -> Seed:
 
 
 def seeds_of(flags: Flags) -> tuple[Seed, ...]:
-    """Return what `-ring.join-members` and `-ring.memberlist.join` specify. Raises ConfigInvalid with all errors."""
-    given: dict[str, Sequence[str]] = {
+    """Parse `-ring.join-members` and `-ring.memberlist.join`. Raises ConfigInvalid with all errors."""
+    texts_by_flag: dict[str, Sequence[str]] = {
         "-ring.join-members": flags.ring_join_members.split(","),
         "-ring.memberlist.join": flags.ring_memberlist["join"],  # type: ignore[dict-item]
     }
     seeds: list[Seed] = []
-    complaints: list[Complaint] = []
-    for flag, texts in given.items():
+    errors: list[Complaint] = []
+    for flag, texts in texts_by_flag.items():
         for text in filter(None, map(str.strip, texts)):
             try:
                 seeds.append(parse_seed(text))
             except ValueError as error:
-                complaints.append(Complaint(flag, str(error)))
-    if complaints:
-        raise ConfigInvalid(COMMAND_LINE, complaints)
+                errors.append(Complaint(flag, str(error)))
+    if errors:
+        raise ConfigInvalid(COMMAND_LINE, errors)
     return tuple(dict.fromkeys(seeds))
 
 
@@ -105,7 +105,7 @@ def guesses(names: Iterable[str], port: int) -> tuple[Seed, ...]:
 
 
 class Resolver:
-    """Resolves seeds to addresses of the same family as `like`. A failure is logged when it is new, not every time."""
+    """Resolves seeds to addresses of the same IP version as `local_ip`. Only new failures are logged."""
 
     def __init__(self, like: str) -> None:
         self._version = ipaddress.ip_address(like).version
@@ -113,40 +113,40 @@ class Resolver:
 
     async def addresses(self, seeds: Iterable[Seed]) -> list[Address]:
         """Return all addresses that can be found within a bounded time, without duplicates. Never raises."""
-        found: dict[Address, None] = {}
+        resolved: dict[Address, None] = {}
 
-        async def look(seed: Seed) -> None:
+        async def resolve_seed(seed: Seed) -> None:
             try:
                 if seed.lookup is SeedLookup.LITERAL:
-                    found[seed.host, seed.port] = None
+                    resolved[seed.host, seed.port] = None
                 elif seed.lookup is SeedLookup.HOST:
-                    infos = await trio.socket.getaddrinfo(seed.host, seed.port, type=socket.SOCK_STREAM)
-                    found.update({(str(sockaddr[0]), int(sockaddr[1])): None for *_, sockaddr in infos})
+                    address_infos = await trio.socket.getaddrinfo(seed.host, seed.port, type=socket.SOCK_STREAM)
+                    resolved.update({(str(sockaddr[0]), int(sockaddr[1])): None for *_, sockaddr in address_infos})
                 else:
-                    answer = await dns.asyncresolver.resolve(seed.host, dns.rdatatype.SRV, lifetime=_PATIENCE)
-                    for one in answer:  # each on its own (RFC 2782): one may be gone
-                        target = Seed(SeedLookup.HOST, one.target.to_text(omit_final_dot=True), one.port)
-                        nursery.start_soon(look, target)
+                    srv_records = await dns.asyncresolver.resolve(seed.host, dns.rdatatype.SRV, lifetime=_PATIENCE)
+                    for srv_record in srv_records:  # resolved separately (RFC 2782), because a target may be gone
+                        target = Seed(SeedLookup.HOST, srv_record.target.to_text(omit_final_dot=True), srv_record.port)
+                        nursery.start_soon(resolve_seed, target)
             except (OSError, UnicodeError, dns.exception.DNSException) as error:
-                told = str(error) or type(error).__name__
-                if seed.expected and self._failing.get(seed) != told:
+                message = str(error) or type(error).__name__
+                if seed.expected and self._failing.get(seed) != message:
                     _log.warning(
                         "can't resolve the address of a node to join; check -ring.join-members and DNS",
                         member=str(seed),
-                        error=told,
+                        error=message,
                     )
-                self._failing[seed] = told
+                self._failing[seed] = message
             else:
                 self._failing.pop(seed, None)
 
         with trio.move_on_after(_PATIENCE) as scope:
             async with trio.open_nursery() as nursery:
                 for seed in seeds:
-                    nursery.start_soon(look, seed)
+                    nursery.start_soon(resolve_seed, seed)
         if scope.cancelled_caught:
             _log.warning(
                 "resolving the addresses of the nodes to join timed out; continuing with the addresses found so far. "
                 "Check -ring.join-members and DNS",
                 seconds=_PATIENCE,
             )
-        return [address for address in found if ipaddress.ip_address(address[0]).version == self._version]
+        return [address for address in resolved if ipaddress.ip_address(address[0]).version == self._version]

@@ -1,4 +1,4 @@
-"""The settings of a ring node, apart from the protocol parameters in config.py, and the addresses that it uses."""
+"""A cluster node's settings and network addresses. The protocol parameters are in config.py."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _DEFAULTS = {flag.name.removeprefix(PREFIX): flag.default for flag in MEMBERLIST
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RingSettings:
-    """Times are in seconds. `name` must survive restarts, because the list of voters contains it."""
+    """A node's settings. Times are in seconds. `name` must survive restarts, because the voter list contains it."""
 
     name: str = attrs.field(validator=attrs.validators.min_len(1))
     address: RingAddress
     api_url: str = ""  # URL of this node's API, as other nodes reach it
-    api_url_given: bool = False  # by people, who know how it is reached: it stays as it is
+    api_url_given: bool = False  # set by the administrator, so its scheme is never adjusted
     seeds: tuple[Seed, ...] = ()
     guess_seeds: bool = True  # also try the voters' names as host names
     envelope: Envelope = attrs.field(factory=Envelope)
@@ -40,10 +40,10 @@ class RingSettings:
     heartbeat_period: float = 5.0
     heartbeat_timeout: float = 60.0
     keep_on_shutdown: bool = True  # others show a stopped node as LEAVING for a while
-    compare_period: tuple[float, float] = (5.0, 10.0)  # range of the pause between comparisons with another copy
-    start_patience: float = 10.0  # how long startup waits for another member's state, at most
+    compare_period: tuple[float, float] = (5.0, 10.0)  # range of the delay between two summaries sent to peers
+    start_patience: float = 10.0  # how long startup waits for another member's state
     force_new_cluster: bool = False
-    reads: int = formats.NEWEST  # the newest version of records that this program reads
+    reads: int = formats.NEWEST  # the newest storage format that this program reads
 
     @classmethod
     def from_flags(cls, flags: Flags, *, api_url: str, keyring: Keyring) -> RingSettings:
@@ -71,21 +71,21 @@ class RingSettings:
         return LeaseConfig(lease=self.config.lease, forget_after=3 * self.heartbeat_timeout)
 
     def all_seeds(self, voters: tuple[str, ...]) -> tuple[Seed, ...]:
-        """Return the members to join: the configured ones, and the voters of the fence record by name."""
-        others = [name for name in voters if name != self.name] if self.guess_seeds else []
-        return (*self.seeds, *guesses(others, self.address.bind[1]))
+        """Return the configured seeds, and seeds guessed from the voters' names."""
+        other_voters = [name for name in voters if name != self.name] if self.guess_seeds else []
+        return (*self.seeds, *guesses(other_voters, self.address.bind[1]))
 
 
 class RingAddress(msgspec.Struct, frozen=True, kw_only=True):
-    """`bind` is an address of this host, or all of them (`0.0.0.0`, `::`); `host` is what other nodes are told.
+    """The gossip addresses. `bind` is a local address or a wildcard (`0.0.0.0`, `::`); `host` is advertised to peers.
 
-    A `port` of 0 means the one that has been bound.
+    A `port` of 0 means the bound port.
     """
 
     bind: Address
     host: str
     port: int = 0
-    chosen: bool = True  # by whoever configured it; otherwise it is the best that this host has
+    chosen: bool = True  # True if configured, False if detected from the interfaces
 
     @property
     def on_loopback(self) -> bool:
@@ -93,50 +93,51 @@ class RingAddress(msgspec.Struct, frozen=True, kw_only=True):
         return ipaddress.ip_address(self.host).is_loopback
 
     def advertised(self, bound: Address) -> Address:
-        """Return the address that other nodes are told, given the bound one."""
+        """Return the address to advertise to other nodes."""
         return self.host, self.port or bound[1]
 
 
 def keyring(config: Config) -> Keyring:
-    """Return the encryption keys of the ring."""
+    """Return the gossip encryption keys from the configuration."""
     return Keyring(*(None if key == PLAINTEXT else from_base64(key) for key in config.common.ring_keys))
 
 
 def with_members(flags: Flags, members: Sequence[str]) -> Flags:
-    """Return the flags, with `common.ring_members` where they name no members, and this host's address among them.
+    """Fill unset flags from `common.ring_members`: the members to join, and this host's address among them.
 
-    Raises ConfigInvalid.
+    Flags that already name members to join are returned unchanged. Raises ConfigInvalid.
     """
     if flags.ring_join_members or not members:
         return flags
-    own = own_members(members)
-    address = flags.ring_instance_addr or (own[0] if len(own) == 1 else "")
+    local_addresses = own_members(members)
+    address = flags.ring_instance_addr or (local_addresses[0] if len(local_addresses) == 1 else "")
     return attrs.evolve(flags, ring_join_members=",".join(members), ring_instance_addr=address)
 
 
 def own_members(members: Sequence[str]) -> list[str]:
-    """Return those addresses of `common.ring_members` that are this host's. Raises ConfigInvalid."""
-    here = set(map(str, addresses_here()))
+    """Return the addresses in `common.ring_members` that belong to this host. Raises ConfigInvalid."""
+    local_addresses = set(map(str, addresses_here()))
     try:
-        return [seed.host for seed in map(parse_seed, members) if seed.host in here]
+        return [seed.host for seed in map(parse_seed, members) if seed.host in local_addresses]
     except ValueError as error:
         raise wrong_setting("common.ring_members", str(error)) from None
 
 
 def other_members(members: Sequence[str]) -> list[str]:
-    """Return the hosts in `common.ring_members` that are others. Raises ConfigInvalid."""
-    own = own_members(members)
-    return [seed.host for seed in map(parse_seed, members) if seed.host not in own]
+    """Return the hosts in `common.ring_members` other than this host. Raises ConfigInvalid."""
+    local_addresses = own_members(members)
+    return [seed.host for seed in map(parse_seed, members) if seed.host not in local_addresses]
 
 
 def lacks_network(flags: Flags) -> bool:
-    """Return whether other hosts are members, and this one has no address yet at which they could reach it."""
-    address, others = find_address(flags), (one for one in seeds_of(flags) if one.lookup is SeedLookup.LITERAL)
-    own = ipaddress.ip_address(address.host)
+    """Return True if there are members on other hosts, and this host has no address yet that they could reach."""
+    address = find_address(flags)
+    literal_seeds = (seed for seed in seeds_of(flags) if seed.lookup is SeedLookup.LITERAL)
+    local_ip = ipaddress.ip_address(address.host)
     return (
         not address.chosen
-        and (own.is_loopback or own.is_link_local)
-        and not all(ipaddress.ip_address(one.host).is_loopback for one in others)
+        and (local_ip.is_loopback or local_ip.is_link_local)
+        and not all(ipaddress.ip_address(seed.host).is_loopback for seed in literal_seeds)
     )
 
 
@@ -151,36 +152,36 @@ def find_address(flags: Flags) -> RingAddress:
     A `-ring.memberlist.*` flag that differs from its default overrides `-ring.instance-addr` and `-ring.instance-port`.
     Raises ConfigInvalid, naming the flag.
     """
-    given = flags.ring_memberlist
-    bound = cast("Sequence[str]", given["bind-addr"])
-    if len(bound) > 1:
+    memberlist_flags = flags.ring_memberlist
+    bind_addresses = cast("Sequence[str]", memberlist_flags["bind-addr"])
+    if len(bind_addresses) > 1:
         raise wrong_flag(f"-{PREFIX}bind-addr", "specify only one address; 0.0.0.0 listens on all IPv4 addresses")
-    told = str(given["advertise-addr"]) or flags.ring_instance_addr
-    listen = bound[0] if bound else flags.ring_instance_addr
-    for flag, text in ((PREFIX + "bind-addr", listen), (PREFIX + "advertise-addr", told)):
+    advertise_address = str(memberlist_flags["advertise-addr"]) or flags.ring_instance_addr
+    listen_address = bind_addresses[0] if bind_addresses else flags.ring_instance_addr
+    for flag, text in ((PREFIX + "bind-addr", listen_address), (PREFIX + "advertise-addr", advertise_address)):
         try:
             ipaddress.ip_address(text or "::")
         except ValueError:
             name = "ring.instance-addr" if text == flags.ring_instance_addr else flag
             raise wrong_flag(f"-{name}", f"'{text}' is not an IP address; host names are not resolved here") from None
     interfaces = [name.strip() for name in flags.ring_instance_interface_names.split(",") if name.strip()]
-    own = "" if listen and told else own_address(interfaces, listen)
-    listen = listen or own
-    everywhere = ipaddress.ip_address(listen).is_unspecified
-    host = told or (own if everywhere else listen)
+    detected_address = "" if listen_address and advertise_address else own_address(interfaces, listen_address)
+    listen_address = listen_address or detected_address
+    is_wildcard = ipaddress.ip_address(listen_address).is_unspecified
+    host = advertise_address or (detected_address if is_wildcard else listen_address)
     return RingAddress(
-        bind=(listen, _override(flags, "bind-port") or flags.ring_instance_port),
+        bind=(listen_address, _override(flags, "bind-port") or flags.ring_instance_port),
         host=host,
         port=_override(flags, "advertise-port"),
-        chosen=bool(interfaces) or host != own,
+        chosen=bool(interfaces) or host != detected_address,
     )
 
 
 def own_address(names: Sequence[str] = (), like: str = "") -> str:
-    """Return the address of this host that others are most likely to reach.
+    """Return the address of this host that other nodes are most likely to reach.
 
-    Loopback comes last, link-local IPv4 (RFC 3927) before it. Among the others, IPv4 comes before IPv6. `names` limits
-    the search to those interfaces, `like` to that address's family. Raises ConfigInvalid if there is none.
+    Loopback comes last, link-local IPv4 (RFC 3927) before it. Among the others, IPv4 comes before IPv6. The search can
+    be limited to `interface_names`, and to the family of `same_family_as`. Raises ConfigInvalid if no address remains.
     """
     version = ipaddress.ip_address(like).version if like else None
     usable = [
@@ -199,14 +200,17 @@ def own_address(names: Sequence[str] = (), like: str = "") -> str:
 
 
 def addresses_here(names: Sequence[str] = ()) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    """Return the addresses of this host, on these interfaces or on all. Raises ConfigInvalid if one is missing."""
+    """Return this host's addresses, on the given interfaces or on all.
+
+    Raises ConfigInvalid for an unknown interface.
+    """
     adapters = list(ifaddr.get_adapters())
-    here = {adapter.name for adapter in adapters}
-    missing = [name for name in names if name not in here]
+    available_names = {adapter.name for adapter in adapters}
+    missing = [name for name in names if name not in available_names]
     if missing:
-        there_are = ", ".join(sorted(here))
+        available_text = ", ".join(sorted(available_names))
         raise wrong_flag(
-            "-ring.instance-interface-names", f"this host has no interface '{missing[0]}'; it has: {there_are}"
+            "-ring.instance-interface-names", f"this host has no interface '{missing[0]}'; it has: {available_text}"
         )
     return [
         ipaddress.ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0])

@@ -1,4 +1,4 @@
-"""The ring's sockets, behind an interface that tests can implement, and messages over them in an envelope."""
+"""The gossip sockets (UdpTcpTransport, which tests can replace), and encrypted messages on top of them."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from acme_manager.ring.types import Address, BadPacket, SendPacket
 
 _log = structlog.get_logger(__name__)
 
-MAX_STREAMS = 128  # simultaneous incoming connections, as in memberlist; more are closed immediately
-_WHOLE_DATAGRAM = 65535  # recvfrom silently truncates what is longer than requested
+MAX_STREAMS = 128  # simultaneous connections, as in memberlist; more are closed immediately
+_WHOLE_DATAGRAM = 65535  # recvfrom silently truncates a datagram that is longer than requested
 _RECEIVE_BUFFER = 4 * 2**20  # the default holds only about 90 full packets of a burst
 _NO_ROOM = frozenset({errno.EAGAIN, errno.ENOBUFS})
-_ATTEMPTS = 10  # at finding a port that is free for both protocols
+_ATTEMPTS = 10  # to find a port that is free for both protocols
 
 Handler = Callable[[trio.abc.Stream, Address], Awaitable[None]]
 
@@ -36,7 +36,7 @@ class Traffic:
     bytes_in: int = 0  # of packets
     bytes_out: int = 0
     packet_errors: int = 0  # the kernel refused to send them
-    packets_dropped: int = 0  # of these, because it had no room for them
+    packets_dropped: int = 0  # the packet errors that were due to a full send buffer
     streams_in: int = 0
     streams_out: int = 0
     streams_unopened: int = 0  # attempts to connect that failed
@@ -47,7 +47,7 @@ class Traffic:
 
 
 class Reception:
-    """Runs the handlers of connections: limits their number and time, and catches their errors."""
+    """Runs the handlers of incoming connections, limits their number and duration, and catches their errors."""
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
@@ -65,7 +65,7 @@ class Reception:
                 await handle(stream, peer)
             if scope.cancelled_caught:
                 self._traffic.streams_failed += 1
-        except Exception as error:  # noqa: BLE001 whatever a peer causes must end with its connection
+        except Exception as error:  # noqa: BLE001 an error that a peer causes must only end its connection
             self._traffic.streams_failed += 1
             _log.info(
                 "gossip connection from another node failed. No action is needed unless this recurs",
@@ -123,12 +123,13 @@ class UdpTcpTransport:
         self._listener.socket.close()
 
     def send(self, to: Address, datagram: bytes) -> None:
-        """Send a packet without waiting. If that fails, it is only counted."""
+        """Send a packet without waiting. A failure is only counted."""
         try:
             self._udp.sendto(datagram, to)
-        except (OSError, OverflowError) as error:  # too long, no route, no buffer, invalid port: this peer's problem
+        except (OSError, OverflowError) as error:  # too long, no route, no buffer, invalid port: affects one peer
             self.traffic.packet_errors += 1
-            self.traffic.packets_dropped += isinstance(error, OSError) and error.errno in _NO_ROOM
+            if isinstance(error, OSError) and error.errno in _NO_ROOM:
+                self.traffic.packets_dropped += 1
         else:
             self.traffic.packets_out += 1
             self.traffic.bytes_out += len(datagram)
@@ -141,7 +142,7 @@ class UdpTcpTransport:
         return datagram, source[:2]
 
     async def dial(self, to: Address) -> trio.abc.Stream:
-        """Connect. Raises OSError. The caller sets a timeout."""
+        """Open a TCP connection. Raises OSError. The caller sets a timeout."""
         family = trio.socket.AF_INET6 if ":" in to[0] else trio.socket.AF_INET
         connection = trio.socket.socket(family, trio.socket.SOCK_STREAM)
         try:
@@ -153,40 +154,40 @@ class UdpTcpTransport:
         return trio.SocketStream(connection)
 
     async def serve(self, handle: Handler, patience: float) -> None:
-        """Pass every connection to `handle` for at most `patience` seconds, then close it. Never returns."""
+        """Pass every connection to `handle` for at most `timeout` seconds, then close it. Never returns."""
 
-        async def receive(stream: trio.SocketStream) -> None:
+        async def handle_connection(stream: trio.SocketStream) -> None:
             try:
                 peer: Address = stream.socket.getpeername()[:2]
             except OSError:  # already disconnected
                 peer = ("", 0)
             await self._reception(handle, patience, stream, peer)
 
-        await trio.serve_listeners(receive, [self._listener])
+        await trio.serve_listeners(handle_connection, [self._listener])
 
 
 def _bound(family: int, kind: int, host: str, port: int) -> socket.socket:
-    bound = socket.socket(family, kind)
+    sock = socket.socket(family, kind)
     try:
-        bound.setblocking(False)
+        sock.setblocking(False)
         if family == socket.AF_INET6:
-            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # a ring uses a single address family
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # a ring uses a single address family
         if kind == socket.SOCK_STREAM:
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind((host, port))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind((host, port))
         if kind == socket.SOCK_STREAM:
-            bound.listen(MAX_STREAMS)
+            sock.listen(MAX_STREAMS)
     except BaseException:
-        bound.close()
+        sock.close()
         raise
-    return bound
+    return sock
 
 
 def _enlarge(udp: socket.socket) -> None:
     udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
     granted = udp.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2  # Linux doubles it for its own bookkeeping
-    say = _log.warning if granted < _RECEIVE_BUFFER // 2 else _log.debug
-    say(
+    log = _log.warning if granted < _RECEIVE_BUFFER // 2 else _log.debug
+    log(
         "size of the UDP receive buffer for cluster gossip",
         granted=granted,
         asked=_RECEIVE_BUFFER,
@@ -211,7 +212,10 @@ class RejectedInput:
 
 
 class Wire:
-    """One node's packets and exchanges. `envelope` may be replaced at any time; the next message uses the new one."""
+    """Sends and receives memberlist messages.
+
+    `envelope` may be replaced at any time, effective for the next message.
+    """
 
     def __init__(self, transport: UdpTcpTransport, envelope: Envelope) -> None:
         self.envelope = envelope
@@ -219,7 +223,7 @@ class Wire:
         self._transport = transport
 
     def send(self, packet: SendPacket) -> None:
-        """Send a packet; it may get lost."""
+        """Wrap and send a packet. Delivery is not guaranteed."""
         self._transport.send(packet.to, self.envelope.wrap_packet(packet.payload))
 
     async def receive(self) -> tuple[list[Message], Address]:
@@ -255,28 +259,28 @@ class Wire:
         return reply
 
     async def serve(self, answer: Answer, patience: float) -> None:
-        """Answer every request from other nodes, each within `patience` seconds. Never returns."""
+        """Handle every TCP request from other nodes, each within `timeout` seconds. Never returns."""
 
-        async def handle(stream: trio.abc.Stream, peer: Address) -> None:
+        async def handle_connection(stream: trio.abc.Stream, peer: Address) -> None:
             envelope = self.envelope
             reader = StreamReader(envelope, dialled=True)
 
-            async def reply(message: StreamMessage) -> None:
+            async def send_reply(message: StreamMessage) -> None:
                 await self._write(stream, envelope.wrap_reply(encode_stream(message), reader.label))
 
             try:
-                question = await self._read(stream, reader)
+                request = await self._read(stream, reader)
             except BadPacket as error:
                 self.refusals.bad += 1
-                trouble = error
+                parse_error = error
             else:
-                await answer(question, peer, reply)
+                await answer(request, peer, send_reply)
                 return
             with suppress(trio.BrokenResourceError):
-                await reply(Err(error=str(trouble)))
-            raise trouble
+                await send_reply(Err(error=str(parse_error)))
+            raise parse_error
 
-        await self._transport.serve(handle, patience)
+        await self._transport.serve(handle_connection, patience)
 
     async def _write(self, stream: trio.abc.Stream, data: bytes) -> None:
         await stream.send_all(data)

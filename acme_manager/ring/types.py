@@ -37,14 +37,14 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PayloadKind(enum.IntEnum):
-    """The first byte of every payload that we send through memberlist: in user messages and as user state."""
+    """The first byte of every payload that this node sends through memberlist, in user messages and as user state."""
 
     ENTRIES = 1  # gossip: entries of the shared map
     LEADERSHIP = 2  # votes and leases, sent directly to one member
     SYNC_REQUEST = 3  # over a stream
     SYNC_REPLY = 4
     DIGEST = 5  # a summary of the shared map, in push/pulls and in packets
-    FROM = 6  # which cluster it comes from, and then one of the others
+    FROM = 6  # a header with the sender's cluster, followed by a payload of another kind
 
 
 # --- effects of the membership core ------------------------------------------------------------------------------
@@ -52,14 +52,14 @@ class PayloadKind(enum.IntEnum):
 
 @attrs.frozen
 class SendPacket:
-    """Send these bytes as one packet, not encrypted yet."""
+    """Effect: send the payload as one UDP packet. The payload is not encrypted yet."""
 
     to: Address
     payload: bytes = attrs.field(repr=False)
 
 
 class PingStream(msgspec.Struct, frozen=True):
-    """Probe a member over TCP too; the driver calls `stream_pong(sequence)` if it gets an ack in time."""
+    """Effect: probe a member over TCP too. The driver calls `handle_tcp_ack(sequence)` if an ack arrives in time."""
 
     to: Address
     name: str
@@ -68,7 +68,7 @@ class PingStream(msgspec.Struct, frozen=True):
 
 
 class TellByStream(msgspec.Struct, frozen=True):
-    """Send a member a user message over TCP."""
+    """Effect: send a user message to a member over TCP."""
 
     to: Address
     name: str
@@ -76,7 +76,7 @@ class TellByStream(msgspec.Struct, frozen=True):
 
 
 class StartPushPull(msgspec.Struct, frozen=True):
-    """Exchange full membership state with a member over TCP, with our digest as the user state."""
+    """Effect: exchange the full membership state with a member over TCP, with the map summary as the user state."""
 
     to: Address
     name: str
@@ -99,13 +99,13 @@ class Delivered:
 
 
 class StrangerMet(msgspec.Struct, frozen=True):
-    """A claim about a node of another cluster, which does not become a member of this one."""
+    """Effect: a claim named a node of another cluster. That node does not become a member."""
 
     node: Member
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """A rejected claim about a member, for the log. It may repeat quickly; the driver logs repetitions only rarely."""
+    """Effect: a claim about a member was rejected. Rejections may repeat quickly, so the driver throttles the log."""
 
     name: str
     reason: str

@@ -1,1 +1,1 @@
-"""Leader election: votes, leases and terms. Pure."""
+"""Leader election with votes, leases and terms. Performs no I/O."""

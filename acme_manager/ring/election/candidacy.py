@@ -1,7 +1,7 @@
-"""One attempt to become leader: read the fence record, run a trial, request votes, write the record.
+"""One attempt to become leader: read the fence record, run a pre-vote, request votes, write the record.
 
-A node that can't read storage asks nobody, and a trial binds nobody, so neither disturbs a healthy leader. A node that
-finds no majority claims the record instead (takeover.py).
+A node that can't read storage sends no requests, and a pre-vote binds no voter, so neither disturbs a healthy leader. A
+node that finds no majority claims the fence record instead (takeover.py).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from acme_manager.ring.election.messages import Message, Send, VoteReply, VoteRe
 
 
 class Phase(enum.Enum):
-    """The progress of an attempt."""
+    """The progress of an attempt to become leader."""
 
     READING = enum.auto()
     TRIAL = enum.auto()
@@ -30,7 +30,7 @@ class Phase(enum.Enum):
 
 @attrs.define(kw_only=True, eq=False)
 class Candidacy:
-    """An attempt. `voters` and `version` are those of the record that was read and will be replaced."""
+    """An attempt to become leader. `voters` and `version` are from the fence record that the attempt will replace."""
 
     me: str
     life: int
@@ -38,12 +38,12 @@ class Candidacy:
     phase: Phase = Phase.READING
     voters: tuple[str, ...] = ()
     version: int = 0
-    told: int = 0  # the version that voters compare with what they know; 0: it is that of another storage
+    told: int = 0  # voters compare it with the newest they know; 0 if storage was replaced
     forced: bool = False
-    known: int = 0  # the highest term that any voter has reported
+    known: int = 0  # reported by any voter
     claim: LeaderClaim | None = None  # set from VOTING on
     write: WriteFence | None = None  # set from WRITING on
-    sent: float = 0.0  # when it was sent
+    sent: float = 0.0
     lease: Lease = attrs.field(  # the promises made to this claim
         init=False, default=attrs.Factory(lambda self: Lease(self.config, self.config.lease), takes_self=True)
     )
@@ -53,7 +53,7 @@ class Candidacy:
 
     @property
     def alone(self) -> bool:
-        """Whether this node is the only voter in the record, or founds the ring because there is no record."""
+        """Whether this node is the only voter in the record, or bootstraps the cluster because there is no record."""
         return self.voters == (self.me,) and not self.forced
 
     def deadline(self) -> float:
@@ -61,27 +61,31 @@ class Candidacy:
         return min(self._ends, self._repeat_at)
 
     def over(self, now: float) -> bool:
-        """Return whether time is up: for a majority to answer, or for using their promises."""
+        """Return True if the time to collect a majority, or to use its promises, has expired."""
         return now >= self._ends
 
     def begin_trial(self, now: float) -> list[Send]:
-        """Ask voters how they would answer a request."""
+        """Start the pre-vote: ask the voters whether they would grant a vote."""
         self._enter(Phase.TRIAL, now)
         self.lease.promised(self.me, self._number)
         return self._ask(now, self._others())
 
     def begin_vote(self, term: int, voter: Voter, now: float) -> list[Send] | None:
-        """Request a term, from this node's own voter first. Return None if that refuses: then others are not asked."""
+        """Request votes for a term, from the local voter first.
+
+        Return None, and ask no others, if that voter refuses.
+        """
         claim = LeaderClaim(term, self.me, self.life)
         if not voter.grant(claim, now, alone=self.alone):
             return None
-        self.claim, self.lease = claim, Lease(self.config, self.config.lease)
+        self.claim = claim
+        self.lease = Lease(self.config, self.config.lease)
         self._enter(Phase.VOTING, now)
         self.lease.promised(self.me, self._number)
         return self._ask(now, self._others())
 
     def repeat(self, now: float) -> list[Send]:
-        """When it is time, repeat the request to voters that have not granted it."""
+        """Return repeated requests for the voters that have not granted, if a repetition is due."""
         if now < self._repeat_at:
             return []
         return self._ask(now, [name for name in self._others() if self.lease.since(name) == -math.inf])
@@ -89,8 +93,8 @@ class Candidacy:
     def answered(self, name: str, reply: VoteReply) -> bool:
         """Count a reply. Return whether the current request now has a majority."""
         self.known = max(self.known, reply.known)
-        asked = Phase.TRIAL if reply.trial else Phase.VOTING
-        if self.phase is not asked or reply.life != self.life or not reply.granted:
+        reply_phase = Phase.TRIAL if reply.trial else Phase.VOTING
+        if self.phase is not reply_phase or reply.life != self.life or not reply.granted:
             return False
         if self.claim is not None and reply.term != self.claim.term:
             return False
@@ -99,22 +103,28 @@ class Candidacy:
 
     def has_majority(self) -> bool:
         """Return whether a majority of the voters has granted the request."""
-        yes = sum(1 for name in self.voters if self.lease.since(name) > -math.inf)
-        return yes >= majority(len(self.voters))
+        granted_count = sum(1 for name in self.voters if self.lease.since(name) > -math.inf)
+        return granted_count >= majority(len(self.voters))
 
     def begin_write(self, now: float) -> WriteFence:
-        """Make the vote durable. This must succeed before the lease ends, which is not renewed meanwhile."""
+        """Persist the election result in the fence record.
+
+        The write must succeed before the lease expires, because the lease is not renewed meanwhile.
+        """
         assert self.claim is not None
         fence = Fence(term=self.claim.term, holder=self.me, voters=self.voters)
         return self._write(Phase.WRITING, fence, self.lease.until(self.voters), now)
 
     def begin_claim(self, fence: Fence, now: float) -> WriteFence:
-        """Write the record as it is, to find out whether anybody else does."""
+        """Rewrite the fence record with this node as claimant, to detect whether a leader is still writing it."""
         return self._write(Phase.CLAIMING, replace(fence, claimant=self.me), math.inf, now)
 
     def _write(self, phase: Phase, fence: Fence, ends: float, now: float) -> WriteFence:
-        self.phase, self._ends, self._repeat_at = phase, ends, math.inf
-        self.write, self.sent = WriteFence(fence, self.version), now
+        self.phase = phase
+        self._ends = ends
+        self._repeat_at = math.inf
+        self.write = WriteFence(fence, self.version)
+        self.sent = now
         return self.write
 
     def _enter(self, phase: Phase, now: float) -> None:

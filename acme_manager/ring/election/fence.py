@@ -1,4 +1,7 @@
-"""The record in storage that orders the terms of leaders, and its list of voters (docs/internals/leadership.md)."""
+"""The fence record in storage, which orders the leaders' terms and lists the voters.
+
+See docs/internals/leadership.md.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +14,16 @@ from msgspec import Meta
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.ring.types import MemberStatus
 
-_Name = Annotated[str, Meta(min_length=1)]  # of a node
+_Name = Annotated[str, Meta(min_length=1)]
 
 
 class Fence(msgspec.Struct, frozen=True, kw_only=True):
-    """The leader of a term, and the voters whose majority counts from then on.
+    """The fencing record: the leader of a term, and the voters whose majority counts from then on.
 
-    `voters` is sorted, without duplicates. It is empty if the holder has left and nobody leads: then any node may found
-    the next term. `since` is when the term began, as RFC 3339 text, and informational only. `claimant` is a node that
-    sees no leader and no majority, and has written the record to find out whether a leader does, too (takeover.py).
+    `voters` is sorted, without duplicates. It is empty if the holder has left and there is no leader: then any node may
+    start the next term. `since` is when the term began, as RFC 3339 text, and informational only. `claimant` is a node
+    that sees no leader and no majority, and has written the record to detect whether a leader writes it too
+    (takeover.py).
     """
 
     term: Annotated[int, Meta(ge=1)]
@@ -45,24 +49,24 @@ def fence_from_json(record: Mapping[str, Any]) -> Fence:
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
-    """What membership knows about a node, including this one. Times are this node's monotonic seconds."""
+    """A member, possibly this node, as the election sees it. Times are this node's monotonic seconds."""
 
     name: str
     status: MemberStatus = MemberStatus.ALIVE
     since: float = 0.0  # time of the last status change
     joined: float = 0.0  # when it became a member, as far as this node knows
     health: int = 0  # Lifeguard's score; 0 is healthy
-    capable: bool = True  # an ACME Manager node, not another program's
+    capable: bool = True  # True for an ACME Manager node, False for another program
     outdated: bool = False  # it can't read everything in storage, so it must not become the leader
-    storage: bool | None = True  # whether it has the cluster's; None: it doesn't know yet
+    storage: bool | None = True  # None if the member has not checked its storage yet
 
     @property
     def present(self) -> bool:
-        """Whether it takes part, or may: a suspected member is not dead yet."""
+        """Whether the member is an ACME Manager node that is alive or only suspected."""
         return self.capable and self.status in {MemberStatus.ALIVE, MemberStatus.SUSPECT}
 
 
 def in_line(candidates: Iterable[Candidate]) -> list[str]:
-    """Return who should try to lead, in order: healthy nodes first, then those that have been here longest."""
+    """Return the names of the present members in the order in which they should run: healthy first, then oldest."""
     ordered = sorted(candidates, key=lambda peer: (peer.health > 0, peer.joined, peer.name))
     return [peer.name for peer in ordered if peer.present]

@@ -1,9 +1,9 @@
-"""Leader election: votes with leases, and a fence in storage. The whole design is in docs/internals/leadership.md.
+"""Leader election with leased votes and a fence record in storage. See docs/internals/leadership.md for the design.
 
-A pure core. `now` is this process's monotonic time in seconds. Every method that takes input returns the effects to
-perform, in order. The driver performs them, calls `tick` at `deadline`, and checks `leads` before each single thing
-that only a leader may do. So a process that was paused for longer than its lease learns from `leads`, by arithmetic
-alone, that it is no longer the leader, before any of its timers has run.
+This is a state machine without I/O. `now` is this process's monotonic time in seconds. Every method that takes input
+returns the effects to perform, in order. The driver performs them, calls `tick` at `next_deadline`, and checks
+`get_leader_term` before each leader-only action. That method only compares times, so a process that was paused for
+longer than its lease learns that it is no longer the leader before any of its timers has run.
 """
 
 from __future__ import annotations
@@ -38,31 +38,33 @@ from acme_manager.ring.election.term import LeaderTerm
 from acme_manager.ring.types import MemberStatus
 
 HANDING_OVER = "handing over"
-"""Why a leader that is being stopped loses its term."""
-_MOST_DOUBLINGS = 4  # of the jitter
-_RELEASES = 10  # how often a stopping leader announces it; the driver stops waiting as soon as another node leads
+"""The reason that a leader reports when it loses its term because it is shutting down."""
+_MOST_DOUBLINGS = 4
+_RELEASES = 10  # for a stopping leader; the driver stops waiting as soon as another node leads
 
 
 class Leadership:
-    """One node's part in the election. `me` must survive restarts, because the list of voters contains it."""
+    """One node's role in the election. `local_name` must survive restarts, because the voter list contains it."""
 
     def __init__(self, config: LeaseConfig, me: str, rng: random.Random, now: float) -> None:
-        self._config, self._me, self._rng = config, me, rng
+        self._config = config
+        self._me = me
+        self._rng = rng
         self._life = rng.getrandbits(63)
         self._voter = Voter(config, now)
         self._peers: dict[str, Candidate] = {}
         self._fence: Fence | None = None  # the last record seen
         self._candidacy: Candidacy | None = None
         self._leader_term: LeaderTerm | None = None
-        self._heard: LeaderClaim | None = None  # the leader, while our promise to it runs
+        self._heard: LeaderClaim | None = None  # set while the promise to that leader runs
         self._try_at = now
-        self._failures = 0  # attempts to lead in a row
+        self._failures = 0  # consecutive failed candidacies
         self._forced = False
         self._takeover = Takeover(config=config)
-        self._replaced = False  # whether storage is another one than that of the last leader
-        self._newest = 0  # the highest version of the fence record that this node knows of
-        self.may_claim = False  # whether it is certain that every leader objects to claims (domain/formats.py)
-        self._releases: list[tuple[float, Send]] | None = None  # not None: this node is stopping, and won't lead again
+        self._replaced = False  # True if the last leader used a different storage
+        self._newest = 0  # the highest version that this node knows of
+        self.may_claim = False  # True once all leaders are known to object to claims (domain/formats.py)
+        self._releases: list[tuple[float, Send]] | None = None  # not None after `resign`
         self._out: list[Effect] = []
 
     # --- state
@@ -80,39 +82,42 @@ class Leadership:
 
     @property
     def fence(self) -> Fence | None:
-        """The fence record as this node last saw or wrote it; its voters are worth joining."""
+        """The fence record as this node last read or wrote it. Its voters also serve as seeds."""
         return self._leader_term.fence if self._leader_term is not None else self._fence
 
     def takes_over_in(self, now: float) -> float | None:
-        """Return in how many seconds this node leads without a majority, if no leader objects; None if it won't."""
-        waits = self.may_claim and self._releases is None and self.leader(now) is None
-        seconds = self._takeover.remaining(now) if waits else math.inf
+        """Return the seconds until this node takes over without a majority, if no leader objects; None if it won't."""
+        awaits_takeover = self.may_claim and self._releases is None and self.leader(now) is None
+        if not awaits_takeover:
+            return None
+        seconds = self._takeover.remaining(now)
         return seconds if seconds < math.inf else None
 
     def leads_elsewhere(self, now: float) -> str | None:
-        """Return the leader that this node can't reach, if it shows its life in storage."""
-        fence, unheard = self._fence, self.leader(now) is None
+        """Return the name of a leader that this node can't reach, but that keeps writing the fence record."""
+        fence = self._fence
+        has_no_leader = self.leader(now) is None
         if fence is None or fence.claimant or fence.holder == self._me:  # its own last writes show no other leader
             return None
-        return fence.holder if unheard and self._takeover.has_rival(now) else None
+        return fence.holder if has_no_leader and self._takeover.has_rival(now) else None
 
     def deadline(self) -> float:
-        """Return when `tick` is due. Infinite while only a message or the driver's answer can change anything."""
-        times = [when for when, _ in self._releases or ()]
+        """Return when `tick` is due. Infinite while only a message or a storage result can change the state."""
+        deadlines = [due_at for due_at, _ in self._releases or ()]
         if self._leader_term is not None:
-            times.append(self._leader_term.deadline())
+            deadlines.append(self._leader_term.deadline())
         elif self._candidacy is not None:
-            times.append(self._candidacy.deadline())
+            deadlines.append(self._candidacy.deadline())
         elif self._releases is None:
-            times.append(max(self._try_at, self._voter.bound_until))
+            deadlines.append(max(self._try_at, self._voter.bound_until))
         if self._heard is not None:
-            times.append(self._voter.bound_until)
-        return min(times, default=math.inf)
+            deadlines.append(self._voter.bound_until)
+        return min(deadlines, default=math.inf)
 
     # --- events
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due."""
+        """Handle expired timers: renew the lease, repeat requests, start a candidacy, or resend releases."""
         self._notice_time(now)
         if self._leader_term is not None:
             self._lead(self._leader_term, now)
@@ -126,7 +131,7 @@ class Leadership:
         return self._take()
 
     def receive(self, name: str, message: Message, now: float) -> list[Effect]:
-        """Handle a message from the member of that name."""
+        """Handle an election message from the member named `sender`."""
         self._notice_time(now)
         match message:
             case VoteRequest():
@@ -142,11 +147,14 @@ class Leadership:
         return self._take()
 
     def term_written(self, term: int) -> None:
-        """Record that there are writes of a term in the shared map: it had a leader, whatever storage says."""
+        """Record that the shared map has writes of a term. That term had a leader, regardless of the fence record."""
         self._voter.established = max(self._voter.established, term)
 
     def fence_read(self, fence: Fence | None, version: int, now: float) -> list[Effect]:
-        """Handle the record in storage, whoever asked for it; None if there is no record. Check `leads` afterwards."""
+        """Handle the result of any read of the fence record. `fence` is None if there is no record.
+
+        Check `get_leader_term` afterwards.
+        """
         self._notice_time(now)
         if fence is not None:
             self._voter.established = max(self._voter.established, fence.term)
@@ -163,7 +171,7 @@ class Leadership:
         return self._take()
 
     def fence_unreadable(self, now: float) -> list[Effect]:
-        """Handle a failed read: storage is unavailable, or the record is invalid. Nobody was asked to vote."""
+        """Handle a failed read: storage is unavailable, or the record is invalid. No votes have been requested yet."""
         self._notice_time(now)
         if self._candidacy is not None and self._candidacy.phase is Phase.READING:
             self._withdraw(self._candidacy, now)
@@ -177,7 +185,9 @@ class Leadership:
         if self._leader_term is not None:
             if self._leader_term.written(write, outcome, now):
                 self._out.append(ReadFence())
-            self._write_fence(self._leader_term, now)  # of two that left, the second must go before its promise ends
+            self._write_fence(
+                self._leader_term, now
+            )  # if two voters left, remove the second before its promise expires
         elif candidacy is not None and candidacy.write is not None and write.is_same(candidacy.write):
             if candidacy.phase is Phase.CLAIMING:
                 self._claimed(candidacy, outcome, now)
@@ -196,7 +206,7 @@ class Leadership:
         return self._take()
 
     def forget(self, name: str, now: float) -> list[Effect]:
-        """Remove a gone voter from the list without waiting. Only the leader can; a voter that is present stays."""
+        """Remove a gone voter from the list immediately. Has no effect on a follower, or if the voter is present."""
         self._notice_time(now)
         if self._leader_term is not None:
             self._leader_term.forgotten.add(name)
@@ -217,22 +227,23 @@ class Leadership:
         return self._take()
 
     def vacate(self, fence: Fence | None, version: int) -> WriteFence | None:
-        """After `resign`, return the write that says that nobody leads; None if that is not for this node to say.
+        """After `resign`, return the write that marks the leadership as vacant, or None if this node must not write it.
 
-        `fence` is the record that was just read. Its holder alone can know that its term is over. Voters that have not
-        left in order may still run.
+        `fence` is the record that was just read. Only its holder can know that its term is over. Voters that have not
+        left gracefully may still be running.
         """
-        mine = self._fence
-        if self._releases is None or fence is None or mine is None:
+        last_known_fence = self._fence
+        if self._releases is None or fence is None or last_known_fence is None:
             return None
-        others = [self._peers.get(name) for name in fence.voters if name != self._me]
-        last = all(peer is not None and peer.status is MemberStatus.LEFT for peer in others)
-        ours = (fence.holder, fence.term) == (self._me, mine.term)
-        return WriteFence(replace(fence, voters=(), claimant=""), version) if ours and last else None
+        other_voters = [self._peers.get(name) for name in fence.voters if name != self._me]
+        all_others_left = all(peer is not None and peer.status is MemberStatus.LEFT for peer in other_voters)
+        is_own_term = (fence.holder, fence.term) == (self._me, last_known_fence.term)
+        return WriteFence(replace(fence, voters=(), claimant=""), version) if is_own_term and all_others_left else None
 
     def storage_replaced(self) -> None:
-        """Record that an administrator has accepted another storage, which counts versions on its own."""
-        self._newest, self._replaced = 0, True
+        """Record that an administrator has accepted another storage, whose version numbers are unrelated."""
+        self._newest = 0
+        self._replaced = True
 
     def force_new_cluster(self) -> None:
         """Make this node the only voter in its next term, for the case that a majority is permanently gone."""
@@ -251,7 +262,7 @@ class Leadership:
         self._out.append(Send(name, reply))
 
     def _may_lead(self, name: str, asked: VoteRequest) -> bool:
-        """Return whether a candidate knows all that it must: its program reads storage, and it has read the newest."""
+        """Return True if the candidate's release can read the storage format, and it has read the newest record."""
         outdated = name in self._peers and self._peers[name].outdated
         return not outdated and (asked.version == 0 or not self._went_back(asked.version))
 
@@ -271,7 +282,7 @@ class Leadership:
         self._out.append(Send(name, RenewReply(asked.term, asked.life, asked.number, granted, self._voter.established)))
 
     def _make_way(self, now: float) -> None:
-        """Step back, because another node leads or is about to."""
+        """End this node's term or candidacy, because another node leads or is about to."""
         if self._leader_term is not None:
             self._lose("another node took over", now)
         if self._candidacy is not None:
@@ -287,8 +298,10 @@ class Leadership:
     # --- as a candidate
 
     def _begin(self, candidacy: Candidacy, version: int, now: float) -> None:
-        known = self._fence.voters if self._fence is not None and not self._forced else ()
-        candidacy.voters, candidacy.version = known or (self._me,), version
+        """Choose the next step after reading the fence record: wait, claim the record, vote, or run a pre-vote."""
+        recorded_voters = self._fence.voters if self._fence is not None and not self._forced else ()
+        candidacy.voters = recorded_voters or (self._me,)
+        candidacy.version = version
         candidacy.told = 0 if self._replaced else version
         self._takeover.seen(version, now)
         if not candidacy.alone and not self._voter.would_grant(LeaderClaim(0, self._me, self._life), now):
@@ -321,9 +334,10 @@ class Leadership:
             self._out += sends
 
     def _claim(self, candidacy: Candidacy, now: float) -> None:
-        """Without a majority, claim the record; once no node can lead any more, become the only voter."""
+        """Without a majority, claim the fence record. Once no other node can be leading, become the only voter."""
         if self._takeover.succeeds(now):
-            candidacy.voters, candidacy.forced = (self._me,), True
+            candidacy.voters = (self._me,)
+            candidacy.forced = True
             self._vote(candidacy, now)
         elif self.may_claim and self._fence is not None and self._takeover.may_claim(now):
             self._out.append(candidacy.begin_claim(self._fence, now))
@@ -331,17 +345,18 @@ class Leadership:
             self._abandon(now)
 
     def _went_back(self, version: int) -> bool:
-        """Return whether this version of the fence record is older than one that this node knows of.
+        """Return True if this version of the fence record is older than the newest that this node knows of.
 
-        Then it was read from a standby that is behind, or storage was restored from a snapshot. There may be a leader
-        with other voters, who will write its own record again: neither the voters nor a vacancy count.
+        Such a record was read from a lagging standby, or storage was restored from a snapshot. A leader with other
+        voters may exist, and will write its own record again. So neither the record's voters nor a vacancy are trusted.
         """
         return self.may_claim and version < self._newest
 
     def _claimed(self, candidacy: Candidacy, outcome: Written, now: float) -> None:
         if outcome is Written.OK:
             self._takeover.claimed(candidacy.version + 1, candidacy.sent, now)
-        self._candidacy, self._try_at = None, now + self._config.claim_every
+        self._candidacy = None
+        self._try_at = now + self._config.claim_every
 
     def _abandon(self, now: float) -> None:
         """End a failed attempt, and schedule the next one."""
@@ -361,20 +376,25 @@ class Leadership:
     def _delay(self) -> float:
         """Return the seconds until this node tries to lead. Safety does not depend on it; speed and fairness do."""
         voters = self._fence.voters if self._fence is not None else ()
-        line = in_line(peer for peer in self._peers.values() if peer.name in voters)
-        place = line.index(self._me) if self._me in line else 0
+        ranking = in_line(peer for peer in self._peers.values() if peer.name in voters)
+        rank = ranking.index(self._me) if self._me in ranking else 0
         jitter = self._rng.random() * 2.0 ** min(self._failures, _MOST_DOUBLINGS)
-        return self._config.stagger * (place + jitter)
+        return self._config.stagger * (rank + jitter)
 
     def _delay_after(self, successor: str, start: float) -> float:
-        """Return the delay after a leader that has named its successor, which has a head start."""
-        return 0.0 if successor == self._me else self._delay() + (start if successor else 0.0)
+        """Return the seconds until this node runs for leader, giving the leader's named successor a head start."""
+        if successor == self._me:
+            return 0.0
+        return self._delay() + (start if successor else 0.0)
 
     # --- as the leader
 
     def _begin_term(self, candidacy: Candidacy, write: WriteFence, now: float) -> None:
         assert candidacy.claim is not None
-        self._candidacy, self._forced, self._replaced, self._failures = None, False, False, 0
+        self._candidacy = None
+        self._forced = False
+        self._replaced = False
+        self._failures = 0
         self._leader_term = LeaderTerm(
             claim=candidacy.claim,
             config=self._config,
@@ -400,7 +420,7 @@ class Leadership:
             leader_term.lease.promised(name, reply.number)
             self._write_fence(leader_term, now)
         elif reply.known > leader_term.claim.term and ((peer := self._peers.get(name)) is None or peer.storage):
-            # Storage may not know of that term, if it was restored from a snapshot. The next one must be higher.
+            # Storage may not know that term, if it was restored from a snapshot. The next term must be higher.
             self._voter.established = max(self._voter.established, reply.known)
             self._lose(f"{name} knows of term {reply.known}", now)
 
@@ -411,23 +431,27 @@ class Leadership:
 
     def _lose(self, reason: str, now: float, successor: str = "") -> None:
         """End the term: stop first, then release the voters from their promises."""
-        leader_term, self._leader_term = self._leader_term, None
+        leader_term = self._leader_term
+        self._leader_term = None
         assert leader_term is not None
-        self._fence, self._newest = leader_term.fence, leader_term.version
+        self._fence = leader_term.fence
+        self._newest = leader_term.version
         self._out += [LostLeadership(leader_term.claim.term, reason), LeaderChanged(None, leader_term.claim.term)]
         self._voter.release(leader_term.claim, now)
         release = Release(leader_term.claim.term, self._life, successor)
         sends = [Send(name, release) for name in leader_term.everyone(self._peers)]
         self._out += sends
         if self._releases is not None:
-            again = self._config.repeat_every / 2
-            self._releases = [(now + n * again, send) for n in range(1, _RELEASES) for send in sends]
+            resend_interval = self._config.repeat_every / 2
+            self._releases = [
+                (now + repetition * resend_interval, send) for repetition in range(1, _RELEASES) for send in sends
+            ]
         self._try_at = now + self._config.round + self._delay()
 
     # --- time
 
     def _notice_time(self, now: float) -> None:
-        """Handle everything that has expired, before looking at anything else."""
+        """Handle an expired lease, candidacy or promise. Runs before every other event."""
         if self._leader_term is not None and now >= self._leader_term.until():
             term = self._leader_term
             self._lose("storage is unavailable" if now >= term.gives_up_at else "the lease expired", now)
@@ -440,10 +464,12 @@ class Leadership:
             self._forget_leader()
 
     def _forget_leader(self) -> None:
-        heard, self._heard = self._heard, None
-        if heard is not None:
-            self._out.append(LeaderChanged(None, heard.term))
+        previous_leader = self._heard
+        self._heard = None
+        if previous_leader is not None:
+            self._out.append(LeaderChanged(None, previous_leader.term))
 
     def _take(self) -> list[Effect]:
-        out, self._out = self._out, []
-        return out
+        effects = self._out
+        self._out = []
+        return effects

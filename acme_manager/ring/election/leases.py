@@ -1,4 +1,7 @@
-"""Leases: durations, the holder and the voter. Only durations are compared, never the clocks of two machines."""
+"""Leader leases: their durations, the holder's side and the voter's side.
+
+Only durations are compared, never the clocks of two machines.
+"""
 
 from __future__ import annotations
 
@@ -9,34 +12,34 @@ import msgspec
 
 
 def majority(voters: int) -> int:
-    """Return the smallest majority of that many voters."""
+    """Return the smallest number of voters that is a majority."""
     return voters // 2 + 1
 
 
 class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Durations in seconds; the properties are derived from `lease`.
+    """The election's durations in seconds. The properties are derived from `lease`.
 
-    Those for storage also depend on how long a slow disk is waited for (storage/embedded/timeouts.py).
+    The storage durations also depend on the timeouts for a slow disk (storage/embedded/timeouts.py).
     """
 
-    lease: float = 3.0  # how long a voter keeps its promise, from when it *received* a request that names no time
+    lease: float = 3.0  # how long a voter keeps a promise, from when it *received* a request without a duration
     drift: float = 0.05  # how much faster or slower than real time any clock may run
     forget_after: float = 180.0  # how long a voter may be dead before it is removed from the list
 
     @property
     def renewal(self) -> float:
-        """The promise that a leader asks for, by name: others must wait for its end after the leader has died.
+        """The promise duration that a leader requests in a renewal. After its crash, the others must wait this long.
 
-        Votes, which are not renewed while the fence record is written, get the whole lease. So does a leader of an
-        earlier release, which names none, and a voter of one keeps its promise for as long whatever is named.
+        Votes get the whole lease, because they are not renewed while the fence record is written. So does a leader of
+        an earlier release, which requests no duration. A voter of an earlier release always promises the whole lease.
         """
         return self.lease * 2 / 3
 
     def trusted(self, promise: float) -> float:
-        """How long a holder trusts a promise, from when it *sent* the request.
+        """Return how long a holder may rely on a promise, from when it *sent* the request.
 
-        A voter with a fast clock lets go after promise / (1 + drift) of real time, and a holder with a slow clock must
-        have stopped by then. The last part gives the holder time to notice, despite a late timer or a full run queue.
+        A voter with a fast clock ends its promise after promise_seconds / (1 + drift) of real time, and a holder with a
+        slow clock must have stopped by then. The subtracted margin allows for a late timer or a full run queue.
         """
         return promise * (1 - self.drift) / (1 + self.drift) - self.lease / 60
 
@@ -57,12 +60,12 @@ class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def stagger(self) -> float:
-        """How much longer each voter waits than the one before it in line; also the width of the jitter."""
+        """How much longer each voter waits than the voter ranked before it; also the width of the jitter."""
         return self.lease / 10
 
     @property
     def sign_every(self) -> float:
-        """How often a leader writes the fence record, as a sign of life."""
+        """How often a leader rewrites the fence record as a heartbeat."""
         return self.lease * 2
 
     @property
@@ -82,30 +85,30 @@ class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def claim_every(self) -> float:
-        """How soon such a node tries again."""
+        """How soon a node without a majority repeats its claim."""
         return self.lease * 2 / 3
 
 
 class Lease:
-    """Promises of voters to one holder, each trusted for `held` seconds from when the holder sent the request."""
+    """The voters' promises to one holder, each valid for `trusted_seconds` from when the holder sent the request."""
 
     def __init__(self, config: LeaseConfig, promise: float) -> None:
         self.held = config.trusted(promise)
         self._number = 0
-        self._asked: dict[int, float] = {}  # when each request was sent, by number; expired ones are dropped
+        self._asked: dict[int, float] = {}  # send time by request number; expired requests are dropped
         self._promised: dict[str, float] = {}
 
     def ask(self, now: float) -> int:
         """Record that a request is sent now, and return its number, which the replies contain."""
-        self._asked = {number: at for number, at in self._asked.items() if now < at + self.held}
+        self._asked = {number: sent_at for number, sent_at in self._asked.items() if now < sent_at + self.held}
         self._number += 1
         self._asked[self._number] = now
         return self._number
 
     def promised(self, voter: str, number: int) -> None:
         """Record that a voter has granted a request. An unknown number has no effect."""
-        asked = self._asked.get(number, -math.inf)
-        self._promised[voter] = max(asked, self._promised.get(voter, -math.inf))
+        sent_at = self._asked.get(number, -math.inf)
+        self._promised[voter] = max(sent_at, self._promised.get(voter, -math.inf))
 
     def since(self, voter: str) -> float:
         """Return when the request for a voter's last promise was sent."""
@@ -117,16 +120,16 @@ class Lease:
 
     def until(self, voters: Collection[str]) -> float:
         """Return the time until which a majority of these voters is bound."""
-        since = sorted((self._promised.get(voter, -math.inf) for voter in voters), reverse=True)
-        return since[majority(len(since)) - 1] + self.held
+        promise_starts = sorted((self._promised.get(voter, -math.inf) for voter in voters), reverse=True)
+        return promise_starts[majority(len(promise_starts)) - 1] + self.held
 
 
-# A voter is bound to at most one holder at any time. That alone makes leases exclusive: two majorities of one list of
-# voters have a member in common.
+# A voter is bound to at most one holder at any time. That alone prevents split brain, because two majorities of one
+# voter list always overlap.
 
 
 class LeaderClaim(msgspec.Struct, frozen=True):
-    """A node's claim to lead a term. `life` distinguishes two processes with the same name."""
+    """A node's claim to lead a term. `boot_id` distinguishes two processes with the same name."""
 
     term: int
     name: str
@@ -134,20 +137,20 @@ class LeaderClaim(msgspec.Struct, frozen=True):
 
 
 class Voter:
-    """Grants and keeps promises. A restart loses them, so it waits for one lease after startup before it votes."""
+    """Grants votes and lease promises. A restart loses them, so a voter waits one lease after startup to vote."""
 
     def __init__(self, config: LeaseConfig, now: float) -> None:
         self._lease = config.lease
         self.free_from = now + config.lease  # promises of a previous process may run until then
         self.established = 0  # the highest term known to have had a leader
         self._voted = 0  # the highest term granted to anyone
-        self._released: LeaderClaim | None = None  # the last that its holder released: a late renewal is refused
+        self._released: LeaderClaim | None = None  # a late renewal of this claim is refused
         self._claim: LeaderClaim | None = None
-        self.bound_until = 0.0  # when the last promise ends or ended
+        self.bound_until = 0.0  # may be in the past
 
     @property
     def known(self) -> int:
-        """The highest term known to be taken."""
+        """The highest term that has had a leader or has received this voter's vote."""
         return max(self.established, self._voted)
 
     def bound_to(self, now: float) -> LeaderClaim | None:
@@ -156,14 +159,17 @@ class Voter:
 
     def would_grant(self, claim: LeaderClaim, now: float) -> bool:
         """Return whether a request for a vote could succeed, whatever the term."""
-        bound = self.bound_to(now)
-        return now >= self.free_from and (bound is None or (bound.name, bound.life) == (claim.name, claim.life))
+        promised_claim = self.bound_to(now)
+        return now >= self.free_from and (
+            promised_claim is None or (promised_claim.name, promised_claim.life) == (claim.name, claim.life)
+        )
 
     def grant(self, claim: LeaderClaim, now: float, *, alone: bool = False) -> bool:
-        """Vote: once per term, not for a term that is taken, not while another promise runs, not soon after startup.
+        """Vote for a claim if allowed, and return whether the vote was granted.
 
-        `alone`: this node is the only voter, and asks itself. A previous process can't have promised anything that
-        matters to others, so there is nothing to wait for.
+        A voter votes once per term, not for a term that is taken, not while another promise runs, and not soon after
+        startup. `is_sole_voter` skips the startup wait: this node is the only voter and asks itself, so a previous
+        process can't have promised anything that matters to others.
         """
         if claim == self.bound_to(now):
             return self._bind(claim, now, self._lease)  # duplicate request
@@ -173,28 +179,30 @@ class Voter:
         return self._bind(claim, now, self._lease)
 
     def renew(self, claim: LeaderClaim, now: float, promise: float) -> bool:
-        """Renew a leader's lease, even if this node did not vote for it, and even right after startup.
+        """Renew a leader's lease, even if this node did not vote for that leader, and even right after startup.
 
-        Only a node that has become leader asks for this. So the leases of all lower terms had ended before, and our
-        promise for such a term is void. No promise may be longer than this voter waits after its start.
+        Only an elected leader requests a renewal. So the leases of all lower terms have expired, and a promise for such
+        a term is void. No promise may be longer than the wait after startup. Return whether the renewal was granted.
         """
-        bound = self.bound_to(now)
+        promised_claim = self.bound_to(now)
         if claim.term < self.established or claim == self._released or promise > self._lease:
             return False
-        if bound is not None and bound != claim and bound.term >= claim.term:
+        if promised_claim is not None and promised_claim != claim and promised_claim.term >= claim.term:
             return False
         self.established = claim.term
         return self._bind(claim, now, promise)
 
     def release(self, claim: LeaderClaim, now: float) -> bool:
-        """Record that the holder has released its term. Return whether our promise was for it."""
-        mine = self.bound_to(now) == claim
-        if mine:
-            self._claim, self.bound_until = None, 0.0
+        """Record that the holder has released its term. Return True if the current promise was made to that claim."""
+        was_promised = self.bound_to(now) == claim
+        if was_promised:
+            self._claim = None
+            self.bound_until = 0.0
         self._released = claim
-        return mine
+        return was_promised
 
     def _bind(self, claim: LeaderClaim, now: float, promise: float) -> bool:
-        kept = self.bound_until if claim == self._claim else -math.inf  # a shorter promise does not end a longer one
-        self._claim, self.bound_until = claim, max(kept, now + promise)
+        previous_expiry = self.bound_until if claim == self._claim else -math.inf  # never shorten a promise
+        self._claim = claim
+        self.bound_until = max(previous_expiry, now + promise)
         return True

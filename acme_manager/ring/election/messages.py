@@ -1,9 +1,9 @@
-"""The messages with which nodes elect a leader, their wire format, and the other effects of the election.
+"""The election's messages, their wire format, and the effects that the election returns to its driver.
 
-A message is sent as one packet directly to its receiver: the byte Kind.LEADERSHIP, then what `encode` returns, which is
-a msgpack array `[sender, [type, field, ...]]` of well under 200 bytes. Messages may be lost, duplicated, delayed or
-reordered. `life` is a random number of the process that sent the request: a reply to an earlier process of the same
-name does not count.
+A message is sent as one packet directly to its receiver: the byte PayloadKind.LEADERSHIP, then the msgpack array
+`[sender, [type, field, ...]]` of well under 200 bytes. Messages may be lost, duplicated, delayed or reordered.
+`boot_id` is a random number of the process that sent the request, so that replies to an earlier process of the same
+name are ignored.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _Name = Annotated[str, msgspec.Meta(max_length=255)]
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A candidate requests a term. A `trial` binds nobody: it finds out whether a real request could succeed.
+    """A candidate's request for a vote. A `pre_vote` binds no voter: it only tests whether a vote could succeed.
 
-    `version`: that of the fence record which it would replace. Earlier releases neither send nor read it.
+    `version` is the version of the fence record that the candidate would replace. Earlier releases ignore and omit it.
     """
 
     term: _Count
@@ -36,7 +36,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The reply to the request with this life and number. `known`: the highest term that the voter knows of."""
+    """The reply to the VoteRequest with this boot ID and request number."""
 
     term: _Count
     life: _Life
@@ -47,10 +47,11 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A leader requests a renewal of its lease, and tells everyone that it leads.
+    """A leader's request to renew its lease, which also announces the leader to all nodes.
 
-    `version`: that of the fence record when it last wrote it. `promise`: for how many milliseconds; 0: as for a vote.
-    `successor` (may be empty) should try first after its death. Earlier releases neither send nor read these.
+    `version` is the version of the fence record at the leader's last write. `promise_ms` is the requested duration; 0
+    means the duration of a vote. `successor` (may be empty) should run first if the leader dies. Earlier releases
+    neither send nor read these three fields.
     """
 
     term: _Count
@@ -62,7 +63,7 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The reply to the renewal with this life and number. `known`: the highest term known to have had a leader."""
+    """The reply to a renewal request. `established_term` is the highest term known to have had a leader."""
 
     term: _Count
     life: _Life
@@ -86,7 +87,7 @@ _decoder = msgspec.msgpack.Decoder(tuple[Annotated[str, msgspec.Meta(min_length=
 
 
 def encode(sender: str, message: Message) -> bytes:
-    """Return the body of a packet, without its Kind."""
+    """Return the body of a packet, without its PayloadKind byte."""
     return _encoder.encode((sender, message))
 
 
@@ -99,27 +100,27 @@ def parse_untrusted(body: bytes) -> tuple[str, Message]:
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send one packet directly to a member. It may get lost."""
+    """Effect: send one packet directly to a member. Delivery is not guaranteed."""
 
     to: str
     message: Message
 
 
 class ReadFence(msgspec.Struct, frozen=True):
-    """Read the fence record, then call `fence_read` or `fence_unreadable`, within a bounded time."""
+    """Effect: read the fence record, then call `on_fence_read` or `on_fence_read_failed`, within a bounded time."""
 
 
 class WriteFence(msgspec.Struct, frozen=True):
-    """Write the fence record, then call `fence_written`, within a bounded time.
+    """Effect: write the fence record, then call `on_fence_written`, within a bounded time.
 
-    If `fence.since` is empty, the driver fills in the time, and passes this effect back with it.
+    If `fence.since` is empty, the driver fills in the time, and passes the completed effect back.
     """
 
     fence: Fence
     expected: int
 
     def is_same(self, other: WriteFence) -> bool:
-        """Return whether both are one write, with or without the time."""
+        """Return True if both effects are the same write, ignoring `fence.since`."""
         return self.expected == other.expected and replace(self.fence, since="") == replace(other.fence, since="")
 
 
@@ -127,12 +128,12 @@ class Written(enum.Enum):
     """The outcome of writing the fence record."""
 
     OK = enum.auto()
-    STALE = enum.auto()  # storage has another version than the expected one
+    STALE = enum.auto()  # storage has a different version than expected
     UNKNOWN = enum.auto()  # it failed, or may have: the write may still take effect later
 
 
 class BecameLeader(msgspec.Struct, frozen=True):
-    """This node became the leader. `until`: when its lease ends if not renewed; `leads` is authoritative."""
+    """This node became the leader. `until` is when its lease expires; `get_leader_term` is authoritative."""
 
     term: int
     until: float

@@ -18,16 +18,16 @@ from acme_manager.ring.types import MemberStatus
 class LeaderTerm:
     """A term that this node leads.
 
-    It leads only as long as it can write the fence record: a node without a majority relies on that (takeover.py).
-    While a change to the list of voters is being written, storage may hold the old list or the new one. So the lease is
-    valid only as long as it runs over both.
+    The node leads only as long as it can write the fence record; a node without a majority relies on that
+    (takeover.py). While a change to the voter list is being written, storage may hold the old list or the new list. So
+    the lease is valid only while a majority of both lists has promised.
     """
 
     claim: LeaderClaim
     config: LeaseConfig
     fence: Fence
     version: int  # of the record that holds `fence`
-    votes: Lease  # the promises with which it began; `lease` has those of its renewals
+    votes: Lease  # the promises from the election; `lease` has the promises from renewals
     began: float
     written_at: float  # when the last write that succeeded was sent
     pending: WriteFence | None = None
@@ -38,23 +38,23 @@ class LeaderTerm:
     _write_at: float = attrs.field(
         default=attrs.Factory(lambda self: self.began + self.config.sign_every, takes_self=True)
     )
-    _sent: float = 0.0  # when the pending write was sent
-    _refused: bool = False  # whether storage has another version than ours
+    _sent: float = 0.0
+    _refused: bool = False  # True if storage had a different version than expected
     _round_at: float = -math.inf
     _repeat_at: float = -math.inf
 
     def until(self) -> float:
-        """Return when this node leads no more, unless it renews the lease and writes the record."""
-        runs = min(self._bound_until(self.fence.voters), self.gives_up_at)
-        return runs if self.pending is None else min(runs, self._bound_until(self.pending.fence.voters))
+        """Return when this node's leadership expires, unless it renews the lease and writes the fence record."""
+        expires_at = min(self._bound_until(self.fence.voters), self.gives_up_at)
+        return expires_at if self.pending is None else min(expires_at, self._bound_until(self.pending.fence.voters))
 
     def _bound_until(self, voters: Collection[str]) -> float:
         return max(self.votes.until(voters), self.lease.until(voters))
 
     def deadline(self) -> float:
         """Return when to act without further input."""
-        renew = min(self._round_at + self.config.renew_every, self._repeat_at)
-        return min(self.until(), renew, self._write_at)
+        renew_at = min(self._round_at + self.config.renew_every, self._repeat_at)
+        return min(self.until(), renew_at, self._write_at)
 
     @property
     def gives_up_at(self) -> float:
@@ -64,43 +64,45 @@ class LeaderTerm:
     # --- the lease
 
     def renewals(self, voter: Voter, peers: Mapping[str, Candidate], now: float) -> list[Send]:
-        """Return the renewal requests that are due: to all other nodes, or again to those that have not answered."""
-        others = self.everyone(peers)
+        """Return the renewal requests that are due: to all other nodes, or again to nodes that have not replied."""
+        recipients = self.everyone(peers)
         if now >= self._round_at + self.config.renew_every:
             self._round_at = now
         elif now >= self._repeat_at:
-            others = self._silent(others, peers)
+            recipients = self._silent(recipients, peers)
         else:
             return []
-        self._repeat_at = now + self.config.repeat_every if others else math.inf
-        number = self.lease.ask(now)
+        self._repeat_at = now + self.config.repeat_every if recipients else math.inf
+        request_number = self.lease.ask(now)
         promise = self.config.renewal
         if voter.renew(self.claim, now, promise):
-            self.lease.promised(self.claim.name, number)
+            self.lease.promised(self.claim.name, request_number)
         successor = self.successor(peers, now)
-        renewal = Renew(self.claim.term, self.claim.life, number, self.version, math.ceil(promise * 1000), successor)
-        return [Send(name, renewal) for name in others]
+        renewal = Renew(
+            self.claim.term, self.claim.life, request_number, self.version, math.ceil(promise * 1000), successor
+        )
+        return [Send(name, renewal) for name in recipients]
 
     def everyone(self, peers: Mapping[str, Candidate]) -> list[str]:
-        """Return all other nodes that should know about this term."""
+        """Return the names of all other voters and present members."""
         present = (name for name, peer in peers.items() if peer.present)
         return sorted({*self.fence.voters, *present} - {self.claim.name})
 
     def successor(self, peers: Mapping[str, Candidate], now: float) -> str:
-        """Return who should lead next; empty if no node seems able to."""
-        others = (peers[name] for name in self.fence.voters if name in peers and name != self.claim.name)
-        return next((name for name in in_line(others) if self.lease.fresh(name, now)), "")
+        """Return the name of the voter that should lead next, or an empty string if none seems able to."""
+        other_voters = (peers[name] for name in self.fence.voters if name in peers and name != self.claim.name)
+        return next((name for name in in_line(other_voters) if self.lease.fresh(name, now)), "")
 
     def _silent(self, names: Iterable[str], peers: Mapping[str, Candidate]) -> list[str]:
-        """Return who has not answered in this round; absent nodes only as long as their answer could matter."""
-        enough = self.lease.until(self.fence.voters) >= self._round_at + self.lease.held
-        silent = [name for name in names if self.lease.since(name) < self._round_at]
-        return [name for name in silent if not enough or (name in peers and peers[name].present)]
+        """Return the nodes that have not replied in this round, omitting absent nodes once a majority has replied."""
+        has_majority = self.lease.until(self.fence.voters) >= self._round_at + self.lease.held
+        unacknowledged = [name for name in names if self.lease.since(name) < self._round_at]
+        return [name for name in unacknowledged if not has_majority or (name in peers and peers[name].present)]
 
     # --- the fence record
 
     def write_due(self, peers: Mapping[str, Candidate], now: float) -> WriteFence | None:
-        """Start the write that is due: the next change of the list, a sign of life, or either of them again."""
+        """Start and return the write that is due, if any: a voter change, a heartbeat, or a retry of either."""
         if self.pending is None:
             voters = self.next_voters(peers, now)
             if voters is None and now < self._write_at:
@@ -108,18 +110,22 @@ class LeaderTerm:
             self.pending = WriteFence(replace(self.fence, voters=voters or self.fence.voters), self.version)
         elif now < self._write_at:
             return None
-        self._write_at, self._sent, self._refused = math.inf, now, False
+        self._write_at = math.inf
+        self._sent = now
+        self._refused = False
         return self.pending
 
     def written(self, write: WriteFence, outcome: Written, now: float) -> bool:
-        """Handle the outcome of a write. Return whether the record must be read to find out what it has."""
+        """Handle the outcome of a write. Return True if the version was stale, so that the record must be reread."""
         pending = self.pending
         if pending is None or not write.is_same(pending):
             return False
         if outcome is Written.OK:
             if write.fence != self.fence:
                 self.fence = write.fence
-            self.version, self.pending, self.written_at = write.expected + 1, None, self._sent
+            self.version = write.expected + 1
+            self.pending = None
+            self.written_at = self._sent
             self.forgotten &= set(self.fence.voters)
             self._write_at = self._sent + self.config.sign_every
         else:
@@ -128,10 +134,11 @@ class LeaderTerm:
         return self._refused
 
     def seen(self, fence: Fence | None, version: int, now: float) -> str:
-        """Handle what the record says. Return why this term is over, or an empty string if it isn't.
+        """Handle a read of the fence record. Return why this term is over, or an empty string if it continues.
 
-        If our last write was refused, the record is one of three: that write's own, whose answer was lost; the claim of
-        a node that does not see us; or an older one, because storage was restored from a snapshot. We write ours again.
+        If the last write was refused, there are three possible causes: the write succeeded but its response was lost; a
+        node that can't reach this leader has claimed the record; or storage was restored from a snapshot. In each case
+        the leader writes its record again.
         """
         if fence is None:
             return "the fence record is gone"
@@ -140,7 +147,9 @@ class LeaderTerm:
         if fence.term == self.claim.term and fence.holder != self.claim.name:
             return "another node has written the fence record"
         if self._refused and self.pending is not None and version != self.pending.expected:
-            self.pending, self._refused, self._write_at = WriteFence(self.pending.fence, version), False, now
+            self.pending = WriteFence(self.pending.fence, version)
+            self._refused = False
+            self._write_at = now
         if self.pending is not None and self._write_at < math.inf:
             self._write_at = now  # storage answers again
         return ""
@@ -148,31 +157,34 @@ class LeaderTerm:
     # --- the list of voters
 
     def next_voters(self, peers: Mapping[str, Candidate], now: float) -> tuple[str, ...] | None:
-        """Return the list with one name less or one more; None if it is right, or can't be changed yet.
+        """Return the voter list with one name removed or added, or None if no change is needed or possible yet.
 
-        The lease must already run over the new list: whichever of the two storage holds a moment later, a majority of
-        it is bound to us. And it must be recent: a leader that has just lost contact with others leaves the list alone.
+        A majority of the new list must already have promised, so that the lease holds whichever list storage has a
+        moment later. The promises must be recent: a leader that has just lost contact with others does not change the
+        list.
         """
-        changes = [*self._removals(peers, now), *self._additions(peers, now)]
-        old = self.lease.held - 1.5 * self.config.renew_every
-        return next((voters for voters in changes if now < self.lease.until(voters) - old), None)
+        proposals = [*self._removals(peers, now), *self._additions(peers, now)]
+        min_remaining_seconds = self.lease.held - 1.5 * self.config.renew_every
+        return next((voters for voters in proposals if now < self.lease.until(voters) - min_remaining_seconds), None)
 
     def _removals(self, peers: Mapping[str, Candidate], now: float) -> Iterator[tuple[str, ...]]:
-        """Yield the list without each voter that should go.
+        """Yield, for each voter that should be removed, the list without that voter.
 
-        A voter that was stopped may soon be back, and could then make up for one that crashed meanwhile. So until it
-        counts as dead it stays, unless fewer votes are enough without all those that are gone: 1 of 1 rather than
-        2 of 3, but not 2 of 2. An outdated one may be of a release that does not know this rule, and would lead. One
-        with another storage belongs to another cluster, and goes when that does.
+        A stopped voter may soon be back, and could then make up for a voter that crashed meanwhile. So it stays until
+        it counts as dead, unless removing all gone voters lowers the quorum: 1 of 1 rather than 2 of 3, but not 2 of 2.
+        An outdated voter is removed because its release may not know this rule, and would lead. A voter with another
+        storage is removed because it belongs to another cluster, and stops when that cluster does.
         """
         voters = self.fence.voters
-        others = {name: peers.get(name) for name in voters if name != self.claim.name}
-        dead = {name for name, peer in others.items() if self._is_dead(name, peer, now)}
-        gone = [name for name, peer in others.items() if name in dead or (peer and peer.status is MemberStatus.LEFT)]
-        easier = majority(len(voters) - len(gone)) < majority(len(voters))
-        unfit = [name for name, peer in others.items() if peer and (peer.outdated or peer.storage is False)]
-        for out in (*(name for name in gone if easier or name in dead), *unfit):
-            yield tuple(name for name in voters if name != out)
+        other_voters = {name: peers.get(name) for name in voters if name != self.claim.name}
+        dead = {name for name, peer in other_voters.items() if self._is_dead(name, peer, now)}
+        departed = [
+            name for name, peer in other_voters.items() if name in dead or (peer and peer.status is MemberStatus.LEFT)
+        ]
+        lowers_quorum = majority(len(voters) - len(departed)) < majority(len(voters))
+        ineligible = [name for name, peer in other_voters.items() if peer and (peer.outdated or peer.storage is False)]
+        for removed_name in (*(name for name in departed if lowers_quorum or name in dead), *ineligible):
+            yield tuple(name for name in voters if name != removed_name)
 
     def _is_dead(self, name: str, peer: Candidate | None, now: float) -> bool:
         """Return whether a voter has been gone for long, or was forgotten."""

@@ -1,1 +1,1 @@
-"""Membership of the ring: memberlist's SWIM with Lifeguard. Pure."""
+"""Cluster membership: memberlist's SWIM with Lifeguard. Performs no I/O."""

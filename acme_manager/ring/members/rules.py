@@ -1,12 +1,12 @@
-"""Members' claims about each other, and which are accepted: the rules of SWIM with incarnations.
+"""SWIM's rules for accepting alive, suspect and dead claims, based on incarnation numbers.
 
-Only a member itself raises its incarnation, so for each member the highest one wins. At the same incarnation, dead
-beats suspect, and suspect beats alive. Some rules go beyond memberlist's, without its nodes noticing:
+Only a member itself raises its incarnation, so the claim with the highest incarnation wins. At the same incarnation,
+dead beats suspect, and suspect beats alive. These rules go beyond memberlist's, but are compatible with its nodes:
 
 - Incarnations never decrease here, not even when another address takes over a dead member's name.
-- A gone member that is claimed to be alive with an old incarnation is told that it is gone (`_challenge`), and a member
-  that refutes also tells the accuser directly. With both, a restarted node or a healed partition is known again after
-  one round trip instead of never.
+- A gone member that is claimed to be alive with an old incarnation is notified that it is gone
+  (`_challenge_stale_alive`), and a member that refutes also notifies the accuser directly. With both rules, a
+  restarted node or a healed partition is recognized after one round trip instead of never.
 - A member that was declared dead and then announces that it leaves, or is forgotten by an operator, counts as left.
 """
 
@@ -24,8 +24,10 @@ from acme_manager.ring.protocol.messages import Alive, Dead, Suspect, encode
 from acme_manager.ring.protocol.meta import origin_of
 from acme_manager.ring.types import Address, Member, MemberStatus, Refused, StartPushPull, StatusChanged, StrangerMet
 
-HIGHEST = 2**31  # no honest node gets there; above, 32 bits would soon leave no room to refute
-_PROTOCOL, _DELEGATE = (0, 1, 2), (3, 4, 5)  # positions of PMin, PMax, PCur and DMin, DMax, DCur in a Vsn
+HIGHEST = 2**31  # no honest node gets there; above it, 32 bits soon leave no room to refute
+# positions of PMin, PMax, PCur and DMin, DMax, DCur in a Vsn
+_PROTOCOL = (0, 1, 2)
+_DELEGATE = (3, 4, 5)
 
 
 # How long a member may stay suspected (Lifeguard, https://arxiv.org/abs/1707.00788, section IV.B): the wait is long at
@@ -33,13 +35,13 @@ _PROTOCOL, _DELEGATE = (0, 1, 2), (3, 4, 5)  # positions of PMin, PMax, PCur and
 
 
 class Suspicion:
-    """A suspicion of one member. `members`: size of the ring, including dead members that still get gossip."""
+    """The timeout of one suspected member. `member_count` includes dead members that still receive gossip."""
 
     def __init__(self, config: RingConfig, *, members: int, accuser: str, now: float) -> None:
-        self.since = now  # the wait began
+        self.since = now
         self._accusers = {accuser}
-        wanted = config.suspicion_mult - 2
-        self._wanted = wanted if members - 2 >= wanted else 0  # too few members to confirm it
+        confirmations = config.suspicion_mult - 2
+        self._wanted = confirmations if members - 2 >= confirmations else 0  # 0: too few members
         logarithm = math.floor(1000 * max(1.0, math.log10(max(1, members)))) / 1000
         self._low = config.suspicion_mult * logarithm * config.probe_interval
         self._high = self._low * config.suspicion_max_mult
@@ -50,7 +52,7 @@ class Suspicion:
         return self.since + wait(len(self._accusers) - 1, self._wanted, self._low, self._high)
 
     def confirm(self, accuser: str) -> bool:
-        """Add an accuser. Return False if it is already known, or if there are enough."""
+        """Add an accuser. Return False if the accuser is a duplicate, or if there are enough confirmations."""
         if accuser in self._accusers or len(self._accusers) > self._wanted:
             return False
         self._accusers.add(accuser)
@@ -58,17 +60,20 @@ class Suspicion:
 
 
 def wait(confirmations: int, wanted: int, low: float, high: float) -> float:
-    """Return the seconds from the first accusation to death: `high` at first, `low` with all `wanted` confirmations."""
+    """Return the seconds from the first accusation until the member is declared dead.
+
+    The result is `max_timeout` without confirmations, and falls to `min_timeout` with all required confirmations.
+    """
     if wanted < 1:
         return low
     if not confirmations:
         return high
-    share = math.log(confirmations + 1) / math.log(wanted + 1)
-    return max(low, math.floor(1000 * (high - share * (high - low))) / 1000)
+    progress = math.log(confirmations + 1) / math.log(wanted + 1)
+    return max(low, math.floor(1000 * (high - progress * (high - low))) / 1000)
 
 
 class MemberRules:
-    """Accepts or rejects claims, and updates the roster. `source`: the sender; None if received in a push/pull."""
+    """Accepts or rejects claims, and updates the roster. `source` is the sender, or None in a push/pull exchange."""
 
     def __init__(self, common: MembershipState) -> None:
         self._common = common
@@ -76,61 +81,63 @@ class MemberRules:
 
     def alive(self, claim: Alive, source: Address | None, now: float) -> None:
         """Handle a claim that a member is alive."""
-        common, roster = self._common, self._common.roster
-        known = roster.get(claim.node)
+        state = self._common
+        roster = self._common.roster
+        existing = roster.get(claim.node)
         if claim.incarnation > HIGHEST:
             self._refuse(claim.node, "its incarnation is out of range", source)
-        elif claim.vsn != common.vsn and (why := mismatch(claim.vsn, common.vsn)):
-            self._refuse(claim.node, why, source)
-        elif (claim.node, claim.address) != (common.name, roster.own.address) and common.is_strange(claim.meta):
-            self._turn_away(_as_member(claim, known), now)
-        elif known is not None and known.address != claim.address and not self._may_move(known, now):
-            both = " and ".join(join_host_port(*one) for one in (known.address, claim.address))
+        elif claim.vsn != state.vsn and (reason := mismatch(claim.vsn, state.vsn)):
+            self._refuse(claim.node, reason, source)
+        elif (claim.node, claim.address) != (state.name, roster.own.address) and state.is_strange(claim.meta):
+            self._turn_away(_as_member(claim, existing), now)
+        elif existing is not None and existing.address != claim.address and not self._may_move(existing, now):
+            addresses = " and ".join(join_host_port(*address) for address in (existing.address, claim.address))
             self._refuse(
                 claim.node,
-                f"conflicting address: {both} have this name; give each node a unique -ring.instance-id",
+                f"conflicting address: {addresses} have this name; give each node a unique -ring.instance-id",
                 source,
             )
-        elif claim.node == common.name:
+        elif claim.node == state.name:
             self._alive_ourselves(claim, source)
-        elif claim.incarnation > (known.incarnation if known else 0):
-            self._believe(claim, known, source, now)
-        elif known is not None and known.status in GONE and not common.leaving:
-            self._challenge(known, claim.address, now)
+        elif claim.incarnation > (existing.incarnation if existing else 0):
+            self._believe(claim, existing, source, now)
+        elif existing is not None and existing.status in GONE and not state.leaving:
+            self._challenge(existing, claim.address, now)
 
     def suspect(self, claim: Suspect, source: Address | None, now: float) -> None:
         """Handle a claim that a member does not answer."""
-        known = self._common.roster.get(claim.node)
-        if known is None or claim.incarnation > HIGHEST or self._is_old(claim.incarnation, known, source):
+        existing = self._common.roster.get(claim.node)
+        if existing is None or claim.incarnation > HIGHEST or self._is_old(claim.incarnation, existing, source):
             return
         suspicion = self._suspicions.get(claim.node)
         if suspicion is not None:
             if suspicion.confirm(claim.by):
                 self._common.spread(claim.node, claim)
                 self._await_death(claim.node, suspicion)
-        elif known.status is MemberStatus.ALIVE:
-            if known.name == self._common.name:
+        elif existing.status is MemberStatus.ALIVE:
+            if existing.name == self._common.name:
                 self._refute(claim.incarnation, source)
             else:
-                self._begin_suspicion(claim, known, now)
+                self._begin_suspicion(claim, existing, now)
 
     def dead(self, claim: Dead, source: Address | None, now: float) -> None:
-        """Handle a claim that a member is dead; it has left if it says so itself."""
-        common = self._common
-        known = common.roster.get(claim.node)
-        if known is None or claim.incarnation > HIGHEST or self._is_old(claim.incarnation, known, source):
+        """Handle a claim that a member is dead. A member that makes the claim about itself has left."""
+        state = self._common
+        existing = state.roster.get(claim.node)
+        if existing is None or claim.incarnation > HIGHEST or self._is_old(claim.incarnation, existing, source):
             return
-        left = claim.by == claim.node
-        if known.status is MemberStatus.LEFT or (known.status is MemberStatus.DEAD and not left):
+        has_left = claim.by == claim.node
+        if existing.status is MemberStatus.LEFT or (existing.status is MemberStatus.DEAD and not has_left):
             return
-        if known.name == common.name:
+        if existing.name == state.name:
             self._refute(claim.incarnation, source)
             return
         self._end_suspicion(claim.node)
-        common.counts.deaths += not left
-        common.spread(claim.node, claim)
-        status = MemberStatus.LEFT if left else MemberStatus.DEAD
-        self._record(known, replace(known, incarnation=claim.incarnation, status=status), now)
+        if not has_left:
+            state.counts.deaths += 1
+        state.spread(claim.node, claim)
+        status = MemberStatus.LEFT if has_left else MemberStatus.DEAD
+        self._record(existing, replace(existing, incarnation=claim.incarnation, status=status), now)
 
     def announce(self) -> None:
         """Gossip that this node is alive, with its current address and metadata."""
@@ -138,25 +145,33 @@ class MemberRules:
 
     def update_meta(self, meta: bytes, now: float) -> None:
         """Change this node's metadata, and announce it."""
-        own = self._common.roster.own
-        if meta != own.meta and not self._common.leaving:
-            self._record(own, replace(own, meta=meta, incarnation=min(own.incarnation + 1, HIGHEST)), now)
+        local_member = self._common.roster.own
+        if meta != local_member.meta and not self._common.leaving:
+            self._record(
+                local_member,
+                replace(local_member, meta=meta, incarnation=min(local_member.incarnation + 1, HIGHEST)),
+                now,
+            )
             self.announce()
-            before, self._common.origin = self._common.origin, origin_of(meta)
-            if before != self._common.origin:
-                for member in [one for one in self._common.roster.others() if self._common.is_strange(one.meta)]:
+            previous_origin = self._common.origin
+            self._common.origin = origin_of(meta)
+            if previous_origin != self._common.origin:
+                for member in [peer for peer in self._common.roster.others() if self._common.is_strange(peer.meta)]:
                     self._turn_away(member, now)
 
     def leave(self, now: float) -> None:
         """Announce that this node leaves."""
-        own = self._common.roster.own
+        local_member = self._common.roster.own
         if not self._common.leaving:
             self._common.leaving = True
-            self._common.spread(own.name, Dead(incarnation=own.incarnation, node=own.name, by=own.name))
-            self._record(own, replace(own, status=MemberStatus.LEFT), now)
+            self._common.spread(
+                local_member.name,
+                Dead(incarnation=local_member.incarnation, node=local_member.name, by=local_member.name),
+            )
+            self._record(local_member, replace(local_member, status=MemberStatus.LEFT), now)
 
     def restart_suspicions(self, now: float) -> None:
-        """Restart the wait of every suspicion, because we could not have received a refutation."""
+        """Restart every suspicion timer, because this node was paused and could not receive refutations."""
         for name, suspicion in self._suspicions.items():
             suspicion.since = now
             self._await_death(name, suspicion)
@@ -175,22 +190,22 @@ class MemberRules:
         self._end_suspicion(claim.node)
         self._common.spread(claim.node, claim)
         if known is not None and known.status is MemberStatus.DEAD and source == claim.address:
-            self._common.effects.append(StartPushPull(claim.address, claim.node))  # it has missed everything meanwhile
+            self._common.effects.append(StartPushPull(claim.address, claim.node))  # it has missed all updates
 
     def _turn_away(self, stranger: Member, now: float) -> None:
-        """Have nothing to do with a node of another cluster. Its name may be that of a member, at another address."""
-        known = self._common.roster.get(stranger.name)
-        if known is not None and known.address == stranger.address:  # it was a member before
-            self.dead(Dead(incarnation=known.incarnation, node=known.name, by=known.name), None, now)
+        """Exclude and report a node of another cluster. A member at another address may have the same name."""
+        existing = self._common.roster.get(stranger.name)
+        if existing is not None and existing.address == stranger.address:  # it was a member before
+            self.dead(Dead(incarnation=existing.incarnation, node=existing.name, by=existing.name), None, now)
         self._common.effects.append(StrangerMet(stranger))
 
     def _begin_suspicion(self, claim: Suspect, known: Member, now: float) -> None:
-        common = self._common
-        common.counts.suspicions += 1
-        common.spread(claim.node, claim)
+        state = self._common
+        state.counts.suspicions += 1
+        state.spread(claim.node, claim)
         self._record(known, replace(known, incarnation=claim.incarnation, status=MemberStatus.SUSPECT), now)
-        members = len(common.roster.current)
-        suspicion = Suspicion(common.config, members=members, accuser=claim.by, now=now)
+        member_count = len(state.roster.current)
+        suspicion = Suspicion(state.config, members=member_count, accuser=claim.by, now=now)
         self._suspicions[claim.node] = suspicion
         self._await_death(claim.node, suspicion)
 
@@ -206,47 +221,54 @@ class MemberRules:
             self._common.timers.cancel(("suspicion", name))
 
     def _challenge(self, known: Member, address: Address, now: float) -> None:
-        common = self._common
-        common.counts.challenges += 1
-        if known.name in common.roster.gone:  # others may have forgotten it, and would accept the old claim
+        """Notify a gone member of its status, so that it can refute with a higher incarnation."""
+        state = self._common
+        state.counts.challenges += 1
+        if known.name in state.roster.gone:  # others may have forgotten it, and would accept the old claim
             known = replace(known, since=now)
-            common.roster.put(known)
-            common.spread(known.name, self._as_dead(known))
-        common.send(address, encode(self._as_dead(known)))
+            state.roster.put(known)
+            state.spread(known.name, self._as_dead(known))
+        state.send(address, encode(self._as_dead(known)))
 
     def _as_dead(self, known: Member) -> Dead:
-        by = known.name if known.status is MemberStatus.LEFT else self._common.name
-        return Dead(incarnation=known.incarnation, node=known.name, by=by)
+        declared_by = known.name if known.status is MemberStatus.LEFT else self._common.name
+        return Dead(incarnation=known.incarnation, node=known.name, by=declared_by)
 
     # --- claims about this node ---
 
     def _alive_ourselves(self, claim: Alive, source: Address | None) -> None:
-        own = self._common.roster.own
-        same = (claim.incarnation, claim.meta, claim.vsn) == (own.incarnation, own.meta, own.vsn)
-        if claim.incarnation >= own.incarnation and not same and not self._common.leaving:
+        local_member = self._common.roster.own
+        matches_local_state = (claim.incarnation, claim.meta, claim.vsn) == (
+            local_member.incarnation,
+            local_member.meta,
+            local_member.vsn,
+        )
+        if claim.incarnation >= local_member.incarnation and not matches_local_state and not self._common.leaving:
             self._refute(claim.incarnation, source)
 
     def _is_old(self, incarnation: int, known: Member, source: Address | None) -> bool:
+        """Return True if the incarnation is outdated. If the claim is about this node, resend the refutation."""
         if incarnation >= known.incarnation:
             return False
         if source is not None and known.name == self._common.name and not self._common.leaving:
-            self._common.send(source, encode(as_alive(known)))  # it missed our refutation
+            self._common.send(source, encode(as_alive(known)))  # the sender missed the refutation
         return True
 
     def _refute(self, accused: int, source: Address | None) -> None:
-        common = self._common
-        common.counts.refutations += 1
-        common.change_health(1)
-        own = common.roster.own
-        own = replace(own, incarnation=min(max(own.incarnation, accused) + 1, HIGHEST))
-        common.roster.put(own)
+        state = self._common
+        state.counts.refutations += 1
+        state.change_health(1)
+        local_member = state.roster.own
+        local_member = replace(local_member, incarnation=min(max(local_member.incarnation, accused) + 1, HIGHEST))
+        state.roster.put(local_member)
         self.announce()
         if source is not None:
-            common.send(source, encode(as_alive(own)))
+            state.send(source, encode(as_alive(local_member)))
 
     # --- the roster ---
 
     def _record(self, before: Member | None, after: Member, now: float) -> bool:
+        """Store a member's new state, and report visible changes. Return False if the roster is full."""
         if before is None or before.status is not after.status:
             after = replace(after, since=now)
         if not self._common.roster.put(after):
@@ -283,22 +305,22 @@ def _as_member(claim: Alive, known: Member | None) -> Member:
 
 
 def _seen(member: Member) -> tuple[object, ...]:
-    """Return what the layers above want to know about; a change of it is a StatusChanged."""
+    """Return the fields whose change causes a MemberStatusChanged effect."""
     return member.status, member.meta, member.address
 
 
 def mismatch(theirs: bytes, ours: bytes) -> str | None:
-    """Return why two nodes can't be in one ring, or None. In both protocols, each must accept the version of the other.
+    """Return why two nodes can't be in one cluster, or None if they are compatible.
 
-    memberlist compares all nodes with each other, and fails if any two don't match. So one incompatible node there
-    keeps all others from joining.
+    Each node must accept the other's protocol version and delegate version. memberlist compares all nodes with each
+    other, and fails if any two don't match. There, one incompatible node keeps all others from joining.
     """
-    for what, (low, high, current) in (("protocol", _PROTOCOL), ("delegate", _DELEGATE)):
-        if theirs[low] > theirs[high] or (what == "protocol" and not theirs[low]):
-            return f"its {what} versions are invalid: {theirs[low]} to {theirs[high]}"
+    for layer, (low, high, current) in (("protocol", _PROTOCOL), ("delegate", _DELEGATE)):
+        if theirs[low] > theirs[high] or (layer == "protocol" and not theirs[low]):
+            return f"its {layer} versions are invalid: {theirs[low]} to {theirs[high]}"
         if not (ours[low] <= theirs[current] <= ours[high] and theirs[low] <= ours[current] <= theirs[high]):
             return (
-                f"it speaks {what} version {theirs[current]} and accepts {theirs[low]} to {theirs[high]},"
+                f"it speaks {layer} version {theirs[current]} and accepts {theirs[low]} to {theirs[high]},"
                 f" this node speaks {ours[current]} and accepts {ours[low]} to {ours[high]}"
             )
     return None

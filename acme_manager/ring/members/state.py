@@ -1,4 +1,4 @@
-"""What the parts of the membership core share: the members, timers, counters, and the effects of the current step."""
+"""The state that the membership components share: members, timers, gossip queues, counters and pending effects."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ LIVE = frozenset({MemberStatus.ALIVE, MemberStatus.SUSPECT})
 class Roster:
     """Members by name, at most `max_members`.
 
-    Formulas and push/pulls use `current`. Members in `gone` are remembered, so that outdated claims can't revive a dead
-    one, and one behind a healed partition can be found.
+    Formulas and push/pull exchanges use `current`. Members in `gone` are remembered, so that outdated claims can't
+    revive a dead member, and so that a member behind a healed partition can be found.
     """
 
     def __init__(self, config: RingConfig, own: Member, rng: random.Random) -> None:
@@ -34,7 +34,7 @@ class Roster:
         self._order: list[str] = []  # current members except this node
         self._next = 0
         self.current: dict[str, Member] = {own.name: own}
-        self.gone: dict[str, Member] = {}  # the longest gone first
+        self.gone: dict[str, Member] = {}  # oldest first
 
     @property
     def own(self) -> Member:
@@ -46,7 +46,7 @@ class Roster:
         return self.current.get(name) or self.gone.get(name)
 
     def everybody(self) -> Iterator[Member]:
-        """Yield current members, then those that are gone."""
+        """Yield the current members, then the gone members."""
         yield from self.current.values()
         yield from self.gone.values()
 
@@ -55,11 +55,11 @@ class Roster:
         return (self.current[name] for name in self._order)
 
     def alone(self) -> bool:
-        """Return whether no other member is alive, as far as we know."""
+        """Return True if no other member is alive or suspect."""
         return not any(member.status in LIVE for member in self.others())
 
     def put(self, member: Member) -> bool:
-        """Add or replace a member; one that is gone becomes current again. Return False if there is no room for it."""
+        """Add or replace a member. A gone member becomes current again. Return False if the roster is full."""
         if member.name not in self.current:
             if self.gone.pop(member.name, None) is None and not self._make_room():
                 return False
@@ -68,7 +68,7 @@ class Roster:
         return True
 
     def next_to_probe(self, now: float) -> Member | None:
-        """Return the next live member, round-robin. Each round moves long-dead ones to `gone` and reshuffles."""
+        """Return the next live member, round-robin. Each round moves long-dead members to `gone` and reshuffles."""
         for _ in range(len(self._order) + 1):
             if self._next >= len(self._order):
                 self._next = 0
@@ -83,17 +83,18 @@ class Roster:
         return None
 
     def hears_gossip(self, member: Member, now: float) -> bool:
-        """Return whether a member gets gossip: if live, or dead so recently that it may refute; not if it has left."""
+        """Return True if a member is live, or died so recently that it may still refute. False if it has left."""
         if member.status is MemberStatus.DEAD:
             return now - member.since <= self._config.gossip_to_dead
         return member.status in LIVE
 
     def sample(self, count: int, wanted: Callable[[Member], bool]) -> list[Member]:
-        """Return up to `count` random other members that are `wanted`."""
-        found = list(filter(wanted, self.others()))
-        return self._rng.sample(found, min(count, len(found)))
+        """Return up to `count` random other members that satisfy `predicate`."""
+        candidates = list(filter(wanted, self.others()))
+        return self._rng.sample(candidates, min(count, len(candidates)))
 
     def _make_room(self) -> bool:
+        """Return True if another member fits, evicting the oldest gone member if necessary."""
         if len(self.current) + len(self.gone) < self._config.max_members:
             return True
         if self.gone:
@@ -116,14 +117,14 @@ Action = Callable[[float], None]
 
 
 class Timers:
-    """Actions by key, each due at some time. Setting a key again moves its action."""
+    """One-shot timers by key. Scheduling a key again replaces its timer."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        self._actions: dict[Hashable, tuple[float, int, Hashable, Action]] = {}  # when it is due, and a unique number
+        self._actions: dict[Hashable, tuple[float, int, Hashable, Action]] = {}  # due time, sequence, key, callback
 
     def set(self, key: Hashable, when: float, action: Action) -> None:
-        """Run `action(now)` once, at `when` or later."""
+        """Run `action(now)` once, at `due_at` or later."""
         self._actions[key] = (when, next(self._numbers), key, action)
 
     def cancel(self, key: Hashable) -> None:
@@ -140,7 +141,7 @@ class Timers:
         return min(self._actions.values(), default=(math.inf,))[0]
 
     def run(self, now: float) -> None:
-        """Run what is due. Actions that this schedules for `now` or earlier wait for the next call."""
+        """Run the actions that are due. Actions that they schedule for `now` or earlier wait for the next call."""
         for timer in self._due(now):
             _, _, key, action = timer
             if self._actions.get(key) is timer:  # an earlier action may have cancelled or moved it
@@ -167,7 +168,7 @@ _ANY = 2**31  # enough for every message
 
 
 class _Item(NamedTuple):
-    """A queued message. They are sorted by how often they were sent, then the largest first, then the newest."""
+    """A queued message. The sort order is: fewest transmissions first, then largest, then newest."""
 
     transmits: int
     minus_length: int
@@ -194,11 +195,11 @@ class BroadcastQueue:
         return key in self._items
 
     def put(self, key: str, message: bytes) -> None:
-        """Queue a message; it replaces the one with the same key."""
+        """Queue a message, replacing a queued message with the same key."""
         self.remove(key)
         if len(self._items) >= self._limit:
             self.dropped += 1
-            self.remove(self._order[-1].key)  # one of those sent most
+            self.remove(self._order[-1].key)  # an item with the most transmissions
         self.bytes += len(message)
         self._add(0, key, message)
 
@@ -210,17 +211,17 @@ class BroadcastQueue:
             del self._order[bisect_left(self._order, item)]
 
     def pick(self, room: int) -> _Item | None:
-        """Take out the least sent item that fits. Must be followed by `give_back`."""
-        at = 0
-        while at < len(self._order):
-            transmits = self._order[at].transmits
-            at = bisect_left(self._order, (transmits, -room), at)
-            if at < len(self._order) and self._order[at].transmits == transmits:
-                return self._order.pop(at)
+        """Take out the least sent item of at most `max_bytes`. The caller must pass it to `requeue_sent_items`."""
+        index = 0
+        while index < len(self._order):
+            transmits = self._order[index].transmits
+            index = bisect_left(self._order, (transmits, -room), index)
+            if index < len(self._order) and self._order[index].transmits == transmits:
+                return self._order.pop(index)
         return None
 
     def give_back(self, picked: Iterable[_Item], transmits: int) -> None:
-        """Count one transmission for each item, and drop those that were sent `transmits` times."""
+        """Count one transmission for each item, and requeue the items that have not reached `transmit_limit`."""
         for item in picked:
             if item.transmits + 1 >= transmits:
                 del self._items[item.key]
@@ -234,7 +235,7 @@ class BroadcastQueue:
 
 
 class Broadcasts:
-    """Both queues, and packets filled from them."""
+    """Holds the queues of membership messages and user messages, and builds packets from them."""
 
     def __init__(self, *, budget: int, max_members: int, max_user: int) -> None:
         self._budget = budget
@@ -245,28 +246,32 @@ class Broadcasts:
         return bool(len(self.members) or len(self.user))
 
     def packets(self, count: int, transmits: int, *first: bytes) -> list[bytes]:
-        """Return up to `count` packets for one receiver; no message is in two of them. The `first` begin the first one.
+        """Build up to `count` packets for one receiver, with no message in two of them.
 
-        User messages come first in every second packet, so that many deaths at once don't hold them up.
+        The first packet begins with `leading_messages`. User messages come first in every second packet, so that a
+        burst of dead messages does not delay them.
         """
-        members, user = (self.members, list[_Item]()), (self.user, list[_Item]())
+        member_selection = (self.members, list[_Item]())
+        user_selection = (self.user, list[_Item]())
         packets = []
-        for number in range(count):
-            parts = list(first) if number == 0 else []
-            room = self._budget - _COMPOUND_HEADER - sum(_PART_HEADER + len(part) for part in parts)
-            for queue, picked in (members, user) if number % 2 == 0 else (user, members):
+        for packet_index in range(count):
+            parts = list(first) if packet_index == 0 else []
+            remaining_bytes = self._budget - _COMPOUND_HEADER - sum(_PART_HEADER + len(part) for part in parts)
+            for queue, picked in (
+                (member_selection, user_selection) if packet_index % 2 == 0 else (user_selection, member_selection)
+            ):
                 while len(parts) < _MOST_PARTS:
                     # A message above the packet budget is sent on its own.
-                    item = queue.pick(room - _PART_HEADER if parts else _ANY)
+                    item = queue.pick(remaining_bytes - _PART_HEADER if parts else _ANY)
                     if item is None:
                         break
                     picked.append(item)
                     parts.append(item.message)
-                    room -= _PART_HEADER + len(item.message)
+                    remaining_bytes -= _PART_HEADER + len(item.message)
             if not parts:
                 break
             packets.append(compound(parts))
-        for queue, picked in (members, user):
+        for queue, picked in (member_selection, user_selection):
             queue.give_back(picked, transmits)
         return packets
 
@@ -283,10 +288,10 @@ class Counts:
     suspicions: int = 0
     deaths: int = 0  # not counting members that left
     refutations: int = 0  # of claims about this node
-    challenges: int = 0  # outdated claims that a gone member is alive, answered with what we know
+    challenges: int = 0  # outdated claims that a gone member is alive, answered with its known status
     refused: int = 0  # rejected claims
     user_received: int = 0
-    user_refused: int = 0  # our own messages that are too long for a packet
+    user_refused: int = 0  # this node's own messages that are too long for a packet
     unreadable: int = 0  # parts of compound messages
     pauses: int = 0  # times that this process was paused for longer than a probe may take
 
@@ -302,7 +307,7 @@ class MembershipState:
         self.leaving = False
         self.roster = Roster(config, own, rng)
         self.timers = Timers()
-        self.health = 0  # the worse, the higher: it slows down our probes, so that an unhealthy node accuses less
+        self.health = 0  # higher is worse; slows down probing, so that an unhealthy node accuses less
         self.broadcasts = Broadcasts(
             budget=config.payload_budget, max_members=config.max_members, max_user=config.max_queued
         )
@@ -316,11 +321,11 @@ class MembershipState:
         return self.config.transmits(len(self.roster.current))
 
     def change_health(self, by: int) -> None:
-        """Increase the score, which means worse health; negative numbers improve it."""
+        """Add `delta` to the health score, within its limits. A higher score means worse health."""
         self.health = min(max(self.health + by, 0), self.config.awareness_max - 1)
 
     def is_strange(self, meta: bytes) -> bool:
-        """Return whether a node with this metadata is in another cluster than this one."""
+        """Return True if a node with this metadata belongs to another cluster."""
         return bool(self.origin.storage) and self.origin.excludes(origin_of(meta))
 
     def send(self, to: Address, packet: bytes) -> None:
@@ -333,5 +338,5 @@ class MembershipState:
         self.send(to, packet)
 
     def spread(self, name: str, message: Mapped) -> None:
-        """Gossip a message about a member; it replaces the one queued for that member."""
+        """Queue a message about a member for gossip, replacing any queued message about that member."""
         self.broadcasts.members.put(name, encode(message))

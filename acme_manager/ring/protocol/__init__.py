@@ -1,1 +1,1 @@
-"""memberlist's messages, their encoding and their encryption. Pure."""
+"""The memberlist wire protocol: messages, encoding and encryption. Performs no I/O."""

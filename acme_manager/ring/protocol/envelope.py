@@ -1,9 +1,9 @@
-"""The envelope of everything that members send: the label of their cluster, and encryption.
+"""The envelope around all gossip traffic: the cluster label and encryption.
 
     packet    [ f4 length label ] encrypted, or plain
     stream    [ f4 length label ] 0a length(4) encrypted, or plain      only the dialling side sends the label
 
-Encryption also authenticates the label, and in a stream the five bytes before the encrypted ones.
+Encryption also authenticates the label and, in a stream, the five header bytes before the ciphertext.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from acme_manager.ring.protocol.messages import Type
 from acme_manager.ring.types import BadPacket
 
-MAX_LABEL = 255  # bytes
-OVERHEAD = 29  # bytes that encryption adds
+MAX_LABEL = 255
+OVERHEAD = 29
 _NONCE = 12
-_VERSION = b"\1"  # what peers with memberlist's protocol 2 or a later one write
+_VERSION = b"\1"  # used by peers with memberlist protocol 2 or later
 
 
 # An encrypted blob is `version(1) | nonce(12) | ciphertext | tag(16)`. The protocol has no replay protection.
@@ -29,17 +29,20 @@ _VERSION = b"\1"  # what peers with memberlist's protocol 2 or a later one write
 
 @attrs.frozen(init=False, repr=False, eq=False)
 class Keyring:
-    """The keys of a cluster. To change them, create a new keyring.
+    """The gossip encryption keys of a cluster. Immutable: create a new keyring to change the keys.
 
-    None among them is plaintext, and so is a keyring without keys: a ring gets its first key like any other.
+    A key of None stands for plaintext, as does an empty keyring. Adding the first key is thus an ordinary key rotation.
     """
 
     _ciphers: tuple[AESGCM | None, ...]
-    encrypts: bool  # what is sent
+    encrypts: bool  # whether outgoing traffic is encrypted
     reads_plaintext: bool
 
     def __init__(self, *keys: bytes | None) -> None:
-        """The first encrypts, all decrypt. Raises ValueError for a wrong key length, without revealing any key."""
+        """Use the first key to encrypt and all keys to decrypt.
+
+        Raises ValueError for a wrong key length, without revealing any key.
+        """
         ciphers = tuple(None if key is None else AESGCM(key) for key in dict.fromkeys(keys or (None,)))
         self.__attrs_init__(ciphers, ciphers[0] is not None, None in ciphers)
 
@@ -47,14 +50,15 @@ class Keyring:
         return f"<Keyring of {len(self._ciphers)}>"
 
     def seal(self, text: bytes, associated: bytes) -> bytes:
-        """Encrypt with the first key, if that is one. Decryption needs the same `associated` data."""
-        cipher, nonce = self._ciphers[0], secrets.token_bytes(_NONCE)
+        """Encrypt with the first key, unless that key is None. Decryption needs the same `associated_data`."""
+        cipher = self._ciphers[0]
+        nonce = secrets.token_bytes(_NONCE)
         if cipher is None:
             return text
         return _VERSION + nonce + cipher.encrypt(nonce, text, associated)
 
     def open_untrusted(self, blob: bytes, associated: bytes) -> bytes:
-        """Decrypt with whichever key fits. Raises BadPacket, and nothing else."""
+        """Try each key, and return the plaintext. Raises only BadPacket."""
         if len(blob) < OVERHEAD or not blob.startswith(_VERSION):
             raise BadPacket("a message is too short, not encrypted, or in an unknown way")
         for cipher in filter(None, self._ciphers):
@@ -65,9 +69,9 @@ class Keyring:
 
 @attrs.frozen(kw_only=True)
 class Envelope:
-    """How this cluster wraps its messages. To change the label or the keys, create a new envelope.
+    """Adds and removes the cluster label and encryption. Create a new envelope to change the label or the keys.
 
-    `label`: empty for none. `any_label`: also accept other labels and none, while the label is being changed.
+    `label` may be empty. `accepts_any_label` also accepts other labels and no label, for changing the label.
     """
 
     label: bytes = attrs.field(default=b"", validator=attrs.validators.max_len(MAX_LABEL))
@@ -75,31 +79,35 @@ class Envelope:
     any_label: bool = False
 
     def wrap_packet(self, payload: bytes) -> bytes:
-        """Return the packet as it is sent."""
+        """Encrypt a payload and prepend the label."""
         return self.header() + self.keyring.seal(payload, self.label)
 
     def unwrap_packet_untrusted(self, packet: bytes) -> bytes:
-        """Return a packet's content, for `parse_untrusted`. Raises BadPacket, and nothing else."""
+        """Check a packet's label, and return its decrypted content for `parse_packet_untrusted`.
+
+        Raises only BadPacket.
+        """
         label = b""
         if packet[:1] == bytes([Type.LABEL]):
-            end = 2 + int.from_bytes(packet[1:2])
-            if not 2 < end <= len(packet):
+            label_end = 2 + int.from_bytes(packet[1:2])
+            if not 2 < label_end <= len(packet):
                 raise BadPacket("a packet's label is empty or truncated")
-            label, packet = packet[2:end], packet[end:]
+            label = packet[2:label_end]
+            packet = packet[label_end:]
         self.check_label(label)
         try:
             return self.keyring.open_untrusted(packet, label)
         except BadPacket:
             if not self.keyring.reads_plaintext:
                 raise
-            return packet  # what is encrypted may begin with the same byte
+            return packet  # plaintext may begin with the same byte as ciphertext
 
     def wrap_stream(self, plain: bytes) -> bytes:
-        """Return a stream as the dialling side sends it."""
+        """Encrypt a TCP request and prepend the label."""
         return self.header() + self.wrap_reply(plain, self.label)
 
     def wrap_reply(self, plain: bytes, label: bytes) -> bytes:
-        """Return a stream as the other side answers it. `label`: the label of the request."""
+        """Encrypt a TCP reply. `label` is the label of the request."""
         if not self.keyring.encrypts:
             return plain
         header = sealed_header(len(plain) + OVERHEAD)

@@ -19,10 +19,10 @@ from typing_extensions import override
 
 from acme_manager.ring.types import Address, BadPacket
 
-MAX_NAME = 255  # bytes; no host name is longer
-MAX_META = 512  # bytes; memberlist's limit
+MAX_NAME = 255  # no host name is longer
+MAX_META = 512  # memberlist's limit
 VSN_SIZE = 6
-MAX_ITEM = 4096  # bytes of any single map; our longest takes about 1,300
+MAX_ITEM = 4096  # of a single msgpack map; the longest that this node writes has about 1,300
 
 # A peer's msgpack may announce any length before the data arrives, and the decoder allocates that much at once.
 _BOUNDS = {"max_array_len": 64, "max_map_len": 64, "raw": True, "strict_map_key": False}
@@ -32,7 +32,7 @@ Record = TypeVar("Record")
 
 
 class Field(Protocol):
-    """How one attribute of a message is stored in its map; some attributes take two keys."""
+    """Encodes and decodes one message attribute in a msgpack map. Some attributes take two keys."""
 
     def write(self, value: Any) -> Iterable[tuple[bytes, object]]:
         """Return the map entries. Raises ValueError for values that a peer could not read."""
@@ -43,7 +43,7 @@ class Field(Protocol):
 
 @attrs.frozen
 class NumberField(Field):
-    """An unsigned integer of `bits` bits. `into`: the type to convert it to, which must accept all such values."""
+    """An unsigned integer of `bits` bits. It is converted to `value_type`, which must accept all such values."""
 
     key: bytes
     bits: int = 32
@@ -85,7 +85,7 @@ class BoolField(Field):
 
 @attrs.frozen
 class BytesField(Field):
-    """A byte string of at most `limit` bytes. `nil`: write an empty one as nil, as peers do."""
+    """A byte string of at most `limit` bytes. `empty_as_nil` writes an empty string as nil, as peers do."""
 
     key: bytes
     limit: int
@@ -104,7 +104,7 @@ class BytesField(Field):
 
 @attrs.frozen
 class TextField(Field):
-    """UTF-8 text. `required`: must not be empty; `omit`: left out if empty."""
+    """UTF-8 text. A `required` field must not be empty; `omit_if_empty` leaves an empty field out."""
 
     key: bytes
     limit: int = MAX_NAME
@@ -134,9 +134,9 @@ class TextField(Field):
 
 @attrs.frozen
 class VersionsField(Field):
-    """A node's six protocol versions. Their number is checked only here, in both directions.
+    """A node's six protocol versions. Only this class checks their number, when encoding and when decoding.
 
-    A message of ours with fewer would crash every peer with memberlist 0.5 or older. Longer ones are truncated, as
+    A message with fewer versions would crash every peer with memberlist 0.5 or older. Longer values are truncated, as
     those peers do.
     """
 
@@ -158,7 +158,7 @@ class VersionsField(Field):
 
 @attrs.frozen
 class EndpointField(Field):
-    """An IP address and a port, under two keys. `omit`: both may be missing, which reads as None."""
+    """An IP address and a port, under two keys. If `optional`, both may be missing, which decodes to None."""
 
     host: bytes
     port: bytes
@@ -176,7 +176,7 @@ class EndpointField(Field):
 
     @override
     def read(self, body: Body) -> Address | None:
-        """IPv4-mapped IPv6 becomes IPv4. A port of 0 is kept, unless `omit` is set."""
+        """Decode the address. IPv4-mapped IPv6 becomes IPv4. A port of 0 is kept, unless `optional` is set."""
         packed = _octets(body, self.host, 16)
         port = NumberField(self.port, 16).read(body)
         if self.omit and not (packed and port):
@@ -200,18 +200,21 @@ def _host(packed: bytes) -> str:
 
 
 def pack(record: Any, kind: type[Any] | None = None) -> bytes:
-    """Pack an object into a map, by the Fields with which its class is annotated, or `kind`. Raises ValueError."""
+    """Encode a record as a msgpack map, using the field annotations of `record_type` or of its own class.
+
+    Raises ValueError for values that a peer could not read.
+    """
     pairs = [pair for name, field in _fields(kind or type(record)) for pair in field.write(getattr(record, name))]
     return msgpack.packb(dict(sorted(pairs)), use_bin_type=False)  # type: ignore[no-any-return]
 
 
 def read(kind: type[Record], body: Body) -> Record:
-    """Create an attrs object from a map. Raises BadPacket."""
+    """Create a `record_type` instance from a msgpack map. Raises BadPacket."""
     return kind(**{name: field.read(body) for name, field in _fields(kind)})
 
 
 def unpack_untrusted(octets: bytes | memoryview) -> tuple[Body, int] | None:
-    """Return the map at the start of the bytes, and its length; None if it is incomplete. Raises BadPacket."""
+    """Return the msgpack map at the start of `octets` and its length, or None if incomplete. Raises BadPacket."""
     if not octets:
         return None
     unpacker = msgpack.Unpacker(**_BOUNDS, max_buffer_size=len(octets))

@@ -9,27 +9,30 @@ from __future__ import annotations
 from acme_manager.ring.types import BadPacket
 
 _END = 257  # and 256 is the clear code
-_MIN_WIDTH, _MAX_WIDTH = 9, 12
+_MIN_WIDTH = 9
+_MAX_WIDTH = 12
 _LITERALS = [bytes([octet]) for octet in range(256)] + [b"", b""]  # only the two control codes are empty
-_STRIDE = 6  # bytes read at a time, to keep `window` a small number
+_STRIDE = 6  # read at a time, to keep `bit_buffer` a small number
 
 
 def decompress_untrusted(data: bytes, limit: int) -> bytes:
-    """Decompress data. Raises BadPacket if it is not LZW, has no end, or expands to more than `limit` bytes.
+    """Decompress LZW data. Raises BadPacket if it is invalid, has no end code, or expands beyond `max_bytes`.
 
     Memory: twice the output, and up to 8 MB for the table. Time: up to 0.6 s per megabyte of `data`.
     """
     output: list[bytes] = []
-    table, previous, width = _LITERALS.copy(), b"", _MIN_WIDTH
-    window = bits = length = 0
-    for at in range(0, len(data), _STRIDE):
-        stride = data[at : at + _STRIDE]
-        window |= int.from_bytes(stride, "little") << bits
-        bits += 8 * len(stride)
-        while bits >= width:
-            code = window & ((1 << width) - 1)
-            window >>= width
-            bits -= width
+    table = _LITERALS.copy()
+    previous = b""
+    width = _MIN_WIDTH
+    bit_buffer = buffered_bits = output_length = 0
+    for offset in range(0, len(data), _STRIDE):
+        chunk = data[offset : offset + _STRIDE]
+        bit_buffer |= int.from_bytes(chunk, "little") << buffered_bits
+        buffered_bits += 8 * len(chunk)
+        while buffered_bits >= width:
+            code = bit_buffer & ((1 << width) - 1)
+            bit_buffer >>= width
+            buffered_bits -= width
 
             if code < len(table):
                 entry = table[code]
@@ -40,11 +43,13 @@ def decompress_untrusted(data: bytes, limit: int) -> bytes:
             if not entry:
                 if code == _END:
                     return b"".join(output)
-                table, previous, width = _LITERALS.copy(), b"", _MIN_WIDTH
+                table = _LITERALS.copy()
+                previous = b""
+                width = _MIN_WIDTH
                 continue
 
-            length += len(entry)
-            if length > limit:
+            output_length += len(entry)
+            if output_length > limit:
                 raise BadPacket(f"compressed data is longer than {limit} bytes")
             output.append(entry)
             if previous and len(table) < 1 << _MAX_WIDTH:

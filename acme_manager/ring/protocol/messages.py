@@ -31,8 +31,8 @@ from acme_manager.ring.protocol.fields import (
 from acme_manager.ring.protocol.lzw import decompress_untrusted
 from acme_manager.ring.types import Address, BadPacket, MemberStatus
 
-MAX_INFLATED = 1 << 20  # total bytes of one packet's compressed parts after decompression
-MAX_MESSAGES = 1024  # per packet; peers pack 255 at most
+MAX_INFLATED = 1 << 20  # for all compressed parts of one packet together
+MAX_MESSAGES = 1024  # peers pack at most 255
 _MAX_LAYERS = 4  # nested compression and compounds; peers use two
 _MAX_PART = 0xFFFF
 _LZW = 0
@@ -59,7 +59,7 @@ class Type(IntEnum):
 
 
 class Ping(msgspec.Struct, frozen=True, kw_only=True):
-    """A probe. `node`: whom it is meant for, or "". `source`: where to send the ack, if not to the sender."""
+    """A SWIM probe. `node` is the target's name, or empty. The ack goes to `source`, by default to the sender."""
 
     sequence: Annotated[int, NumberField(b"SeqNo")]
     node: Annotated[str, TextField(b"Node")] = ""
@@ -68,7 +68,7 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IndirectPing(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to ping `node` at `target`. `nack`: report if it does not answer."""
+    """A request to ping `node` at `target`. `nack` asks for a Nack if that node does not respond."""
 
     sequence: Annotated[int, NumberField(b"SeqNo")]
     target: Annotated[Address, EndpointField(b"Target", b"Port")]
@@ -80,7 +80,7 @@ class IndirectPing(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class Ack:
-    """The answer to a ping."""
+    """The response to a ping."""
 
     sequence: Annotated[int, NumberField(b"SeqNo")]
     payload: Annotated[bytes, BytesField(b"Payload", _MAX_PART, nil=True)] = attrs.field(default=b"", repr=False)
@@ -93,7 +93,7 @@ class Nack(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Suspect(msgspec.Struct, frozen=True, kw_only=True):
-    """`by` suspects `node`, which does not answer it."""
+    """A claim that `node` may be down, because it does not respond to the node `by`."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
     node: Annotated[str, TextField(b"Node", required=True)]
@@ -101,7 +101,7 @@ class Suspect(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Dead(msgspec.Struct, frozen=True, kw_only=True):
-    """`by` declares `node` dead; a node that does so for itself has left."""
+    """A claim by the node `by` that `node` is dead. If both names are equal, the node has left."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
     node: Annotated[str, TextField(b"Node", required=True)]
@@ -109,7 +109,7 @@ class Dead(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Alive(msgspec.Struct, frozen=True, kw_only=True):
-    """`node` is alive at this address. `vsn`: always six bytes."""
+    """A claim that `node` is alive at `address`. `vsn` always has six bytes."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
     node: Annotated[str, TextField(b"Node", required=True)]
@@ -120,13 +120,13 @@ class Alive(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen
 class User:
-    """Bytes from the layers above."""
+    """A memberlist user message: an opaque payload for the election or the shared map."""
 
     payload: bytes = attrs.field(repr=False)
 
 
 class PushNode(msgspec.Struct, frozen=True, kw_only=True):
-    """What a peer knows about one node, in a push/pull. `vsn`: always six bytes."""
+    """A peer's view of one node in a push/pull exchange. `vsn` always has six bytes."""
 
     incarnation: Annotated[int, NumberField(b"Incarnation")]
     name: Annotated[str, TextField(b"Name", required=True)]
@@ -137,13 +137,16 @@ class PushNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Err(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a peer could not read our stream."""
+    """A peer's error response to a stream that it could not read."""
 
     error: Annotated[str, TextField(b"Error", 1024)]
 
 
 class UnreadablePart(msgspec.Struct, frozen=True):
-    """An unreadable part of a compound. The others still count: one node's odd name must not cost us acks."""
+    """An unreadable part of a compound message.
+
+    The other parts are still processed, so that one node's invalid name does not cause acks to be lost.
+    """
 
     reason: str
 
@@ -161,7 +164,9 @@ _TYPES: dict[type, Type] = {
     Dead: Type.DEAD,
     Err: Type.ERR,
 }
-_KINDS: dict[int, type[Message]] = {number: kind for kind, number in _TYPES.items() if kind is not Err}
+_KINDS: dict[int, type[Message]] = {
+    message_type: message_class for message_class, message_type in _TYPES.items() if message_class is not Err
+}
 
 
 class _Compressed(msgspec.Struct, frozen=True):
@@ -177,7 +182,7 @@ def encode(message: Mapped | User) -> bytes:
 
 
 def compound(parts: Sequence[bytes]) -> bytes:
-    """Pack up to 255 messages, of at most 65,535 bytes each, into one packet. A single one is a packet by itself."""
+    """Pack up to 255 messages, of at most 65,535 bytes each, into one packet. A single message is not wrapped."""
     if len(parts) == 1:
         return parts[0]
     lengths = b"".join(len(part).to_bytes(2, "big") for part in parts)
@@ -185,26 +190,27 @@ def compound(parts: Sequence[bytes]) -> bytes:
 
 
 def parse_untrusted(packet: bytes) -> list[Message]:
-    """Parse the messages of a decrypted packet. Raises BadPacket, and nothing else, whatever the bytes.
+    """Parse the messages of a decrypted packet. Raises only BadPacket, whatever the input.
 
-    An error in the outer layers rejects the whole packet: the checksum, the compression, the lengths of a compound.
-    Within a compound, a part that can't be read becomes UnreadablePart.
+    An error in the outer layers (checksum, compression, compound lengths) rejects the whole packet. An unreadable part
+    within a compound becomes an UnreadableCompoundPart.
     """
     if packet[:1] == bytes([Type.CRC]):
-        packet, checksum = packet[5:], packet[1:5]
+        checksum = packet[1:5]
+        packet = packet[5:]
         if zlib.crc32(packet).to_bytes(4, "big") != checksum:
             raise BadPacket("the packet does not match its checksum")
-    unwrapping = _Unwrapping()
-    unwrapping.unwrap(packet, 0)
-    return unwrapping.messages
+    parser = _Unwrapping()
+    parser.unwrap(packet, 0)
+    return parser.messages
 
 
 class _TooMuch(BadPacket):
-    """The packet exceeds a limit as a whole, so no part of it is worth reading."""
+    """The packet as a whole exceeds a limit, so all of its parts are rejected."""
 
 
 class _Unwrapping:
-    """Takes a packet apart, and limits what its parts may use together."""
+    """Parses nested compound and compressed messages, and enforces the limits of the whole packet."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
@@ -215,21 +221,21 @@ class _Unwrapping:
             raise _TooMuch("the packet has too many layers")
         if not octets:
             raise BadPacket("a message is missing")
-        number = octets[0]
-        if number == Type.COMPOUND:
+        message_type = octets[0]
+        if message_type == Type.COMPOUND:
             self._take_apart(octets, layers)
-        elif number == Type.COMPRESS:
+        elif message_type == Type.COMPRESS:
             self.unwrap(self._inflate(octets), layers + 1)
-        elif number == Type.USER:
+        elif message_type == Type.USER:
             self._add(User(octets[1:]))
-        elif number in _KINDS:
-            self._add(read(_KINDS[number], _body(octets)))
+        elif message_type in _KINDS:
+            self._add(read(_KINDS[message_type], _body(octets)))
         else:
-            raise BadPacket(f"a packet can't contain a message of type {number}")
+            raise BadPacket(f"a packet can't contain a message of type {message_type}")
 
     def _take_apart(self, octets: bytes, layers: int) -> None:
         start = 2 + 2 * octets[1] if len(octets) > 1 else 2
-        lengths = [int.from_bytes(octets[at : at + 2], "big") for at in range(2, start, 2)]
+        lengths = [int.from_bytes(octets[offset : offset + 2], "big") for offset in range(2, start, 2)]
         if start + sum(lengths) != len(octets):
             raise BadPacket("the parts of a compound do not add up to its length")
         for length in lengths:
@@ -245,10 +251,12 @@ class _Unwrapping:
         compressed = read(_Compressed, _body(octets))
         if compressed.algorithm != _LZW:
             raise BadPacket(f"the packet is compressed with an unknown algorithm: {compressed.algorithm}")
-        room, self._room = self._room, 0  # stays 0 on failure: a single one may use up the packet's allowance
-        inflated = decompress_untrusted(compressed.data, room)
-        self._room = room - len(inflated)
-        return inflated
+        # The budget stays 0 if decompression fails, because a single failure may have used all of it.
+        remaining_bytes = self._room
+        self._room = 0
+        decompressed = decompress_untrusted(compressed.data, remaining_bytes)
+        self._room = remaining_bytes - len(decompressed)
+        return decompressed
 
     def _add(self, message: Message) -> None:
         if len(self.messages) == MAX_MESSAGES:

@@ -1,7 +1,7 @@
-"""A member's metadata in memberlist: it marks ACME Manager nodes, and contains the URL of their API, and their cluster.
+"""Member metadata in memberlist: identifies ACME Manager nodes, and carries their API URL and their cluster.
 
-At most 512 bytes: the byte 0xAC, then a msgpack map. The metadata of other programs starts differently: with 0xFF for
-serf, and 0x01 for newer rings of the Go original.
+The metadata has at most 512 bytes: the byte 0xAC, then a msgpack map. The metadata of other programs starts
+differently: with 0xFF for serf, and 0x01 for newer rings of the Go original.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec
 
 from acme_manager.ring.types import PayloadKind
 
-_SIZE = 4  # bytes of an identity's digest
+_SIZE = 4  # of a storage ID's digest
 _HEAD = 1 + 2 * _SIZE
 _KIND = bytes([PayloadKind.FROM])
 _MARK = b"\xac"
@@ -23,16 +23,15 @@ _LEAVE = b"\x00"
 
 
 class ClusterOrigin(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Which cluster a node is in: it tells two clusters apart that meet in one network, with one key.
+    """Identifies a node's cluster, to separate two clusters that share a network and an encryption key.
 
-    Members have it in their metadata, so those of another cluster never become members of this one. Payloads have it in
-    front: a byte of PayloadKind, then four bytes for each of the two identities, and then the payload itself. Without
-    that, they come from an earlier release, or from a node that does not know its cluster yet.
+    Members carry their origin in their metadata, so nodes of another cluster never become members. Payloads carry it as
+    a header: a PayloadKind byte, then four bytes for each of the two storage IDs. A payload without the header comes
+    from an earlier release, or from a node that does not know its cluster yet.
 
-    `storage` is the identity of the cluster's storage; empty if it isn't known.
-
-    `before` is what it was before an administrator accepted another storage. `joined`: the node is in a cluster, and
-    does not only go by what it has found in its own storage.
+    `storage` is the ID of the cluster's storage, or empty if unknown. `before` is the previous ID, if an administrator
+    has accepted another storage. `joined` is True if the node is in a cluster, and False if it has only read the ID
+    from its own storage. The field names are part of the wire format.
     """
 
     storage: str = ""
@@ -40,12 +39,12 @@ class ClusterOrigin(msgspec.Struct, frozen=True, omit_defaults=True):
     joined: bool = False
 
     def excludes(self, other: ClusterOrigin) -> bool:
-        """Return whether the two are certain to be in different clusters."""
-        known = bool(self.storage and other.storage)
-        return known and self.storage not in {other.storage, other.before} and self.before != other.storage
+        """Return True if the two origins are certain to belong to different clusters."""
+        both_known = bool(self.storage and other.storage)
+        return both_known and self.storage not in {other.storage, other.before} and self.before != other.storage
 
     def short(self) -> ClusterOrigin:
-        """Return it as payloads have it: with a digest in the place of each identity."""
+        """Return the origin as payloads carry it, with each storage ID replaced by its digest."""
         return ClusterOrigin(_digest(self.storage), _digest(self.before))
 
 
@@ -58,20 +57,25 @@ def _digest(identity: str) -> str:
 
 
 def with_origin(payload: bytes, short: ClusterOrigin) -> bytes:
-    """Return a payload with its origin in front."""
-    return _KIND + b"".join(bytes.fromhex(one).rjust(_SIZE, b"\0") for one in (short.storage, short.before)) + payload
+    """Return the payload with an origin header. `digest_origin` is a result of `to_digest_form`."""
+    return (
+        _KIND
+        + b"".join(bytes.fromhex(digest).rjust(_SIZE, b"\0") for digest in (short.storage, short.before))
+        + payload
+    )
 
 
 def split_untrusted(payload: bytes) -> tuple[ClusterOrigin, bytes]:
-    """Return the short origin of a payload, which may be unknown, and the payload itself."""
+    """Split a payload into its origin, in digest form or unknown, and the remaining bytes."""
     if payload[:1] != _KIND:
         return UNKNOWN, payload
-    storage, before = payload[1 : 1 + _SIZE], payload[1 + _SIZE : _HEAD]
+    storage = payload[1 : 1 + _SIZE]
+    before = payload[1 + _SIZE : _HEAD]
     return ClusterOrigin(storage.hex(), before.hex() if any(before) else ""), payload[_HEAD:]
 
 
 class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`v` is the version of the messages that we send on top of memberlist's own."""
+    """An ACME Manager node's metadata. `v` is the version of its user messages, and `api` the URL of its API."""
 
     v: int = 1
     api: str = ""
@@ -83,7 +87,7 @@ _decoder = msgspec.msgpack.Decoder(Meta)
 
 
 def encode_meta(api_url: str, origin: ClusterOrigin = UNKNOWN) -> bytes:
-    """Return this node's metadata, without the origin if there is no room. Raises ValueError if the URL is too long."""
+    """Encode this node's metadata, omitting the origin if it does not fit. Raises ValueError if the URL is too long."""
     fields = {"v": 1, "api": api_url}
     meta = _MARK + _encoder.encode({**fields, "origin": origin} if origin.storage else fields)
     if len(meta) > LIMIT:
@@ -106,16 +110,16 @@ def parse_untrusted(meta: bytes) -> Meta | None:
 
 
 def origin_of(meta: bytes) -> ClusterOrigin:
-    """Return which cluster the node with this metadata is in."""
+    """Return the cluster origin in a member's metadata, or the unknown origin."""
     parsed = parse_untrusted(meta)
     return parsed.origin if parsed else UNKNOWN
 
 
-# serf agents expect one more message when a member leaves: without it, they show a member that leaves as `failed`. It
-# is sent only if `delegate-version` lets serf in.
+# serf agents expect one more message when a member leaves, and otherwise show the member as `failed`. The message is
+# sent only if `delegate-version` admits serf agents.
 
 
 def leave_intent(name: str, ltime: int) -> bytes:
-    """Return a user message for gossip. `ltime`: a logical time above any that serf has recorded for this member."""
+    """Encode serf's leave intent as a user message. `lamport_time` must exceed serf's last time for this member."""
     fields = {"LTime": ltime, "Node": name, "Prune": False}
     return _LEAVE + bytes(msgpack.packb(fields, use_bin_type=False))

@@ -1,7 +1,7 @@
-"""memberlist over TCP: one message each way, then the connection closes. No sockets: bytes go in, a message comes out.
+"""Encodes and parses memberlist's TCP messages. Each connection carries one message each way. Performs no I/O.
 
-Around a message there may be, from the outside in: the label (from the dialling side), encryption, compression. We read
-all of them, but don't compress what we write.
+The layers around a message are, from the outside in: the label (from the dialling side), encryption, compression. All
+three are read, but outgoing messages are not compressed.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ _T = TypeVar("_T")
 _Reading = Generator[None, None, _T]  # yields when it needs more bytes
 _KINDS: dict[int, type[Ping | Ack | Err]] = {Type.PING: Ping, Type.ACK: Ack, Type.ERR: Err}
 _COMPRESSED = b"\x82\xa4Algo\x00\xa3Buf"
-_STRING_SIZES = {0xD9: 1, 0xDA: 2, 0xDB: 4, 0xC4: 1, 0xC5: 2, 0xC6: 4}  # length bytes that follow in msgpack
+_STRING_SIZES = {0xD9: 1, 0xDA: 2, 0xDB: 4, 0xC4: 1, 0xC5: 2, 0xC6: 4}  # of msgpack strings
 
 # Limits of a single stream, in bytes. Each is as high as memberlist's own, or far above what a thousand nodes need.
 MAX_PAYLOAD = 20 << 20  # a user message, or the user state of a push/pull
 MAX_PLAIN = 24 << 20  # everything inside the encryption and compression
 MAX_COMPRESSED = 1 << 20  # takes up to half a second to decompress: limits time more than memory
-MAX_NODES = 1 << 16  # entries
+MAX_NODES = 1 << 16  # a count, not bytes
 
 
 @attrs.frozen
 class PushPull:
-    """The full state of one side. `join`: the sender is joining. `unreadable`: how many nodes were left out."""
+    """One side's full membership state. `join`: the sender is joining. `unreadable_count`: invalid nodes skipped."""
 
-    nodes: Sequence[PushNode | Member]  # what we send are members as we see them
+    nodes: Sequence[PushNode | Member]  # Member objects when sending
     state: bytes = attrs.field(default=b"", repr=False)
     join: bool = False
     unreadable: int = 0
@@ -67,10 +67,10 @@ def encode_stream(message: StreamMessage) -> bytes:
 
 
 class StreamReader:
-    """Reads the single message from one side of a connection. Raises BadPacket, and nothing else.
+    """Incrementally parses the single message from one side of a TCP connection. Raises only BadPacket.
 
-    `dialled`: the bytes come from the dialling side. Once there is a message, `label` is the label that it had; the
-    reply must be encrypted for it.
+    `from_initiator` is True if the bytes come from the dialling side. Once the message is complete, `label` is its
+    label; the reply must be encrypted for that label.
     """
 
     def __init__(self, envelope: Envelope, *, dialled: bool) -> None:
@@ -84,47 +84,47 @@ class StreamReader:
         """Add received bytes, of any length. Return the message once it is complete; what follows it is ignored."""
         if self._message is None:
             self._bytes.add(octets)
-            complete = _advance(self._reading)
-            if complete is not None:
-                self.label, self._message = complete
+            result = _advance(self._reading)
+            if result is not None:
+                self.label, self._message = result
         return self._message
 
 
 class _Bytes:
-    """Received bytes that have not been used yet."""
+    """Buffers received bytes. The reading methods are generators that yield until enough bytes have arrived."""
 
     def __init__(self, limit: int) -> None:
         self._room = limit
         self._kept = bytearray()
 
     def add(self, octets: bytes) -> None:
-        """Add received bytes."""
+        """Append received bytes. Raises BadPacket if the total exceeds the limit."""
         self._room -= len(octets)
         if self._room < 0:
             raise BadPacket("a stream exceeds the maximum length")
         self._kept += octets
 
     def peek(self) -> _Reading[int]:
-        """Return the next byte without taking it."""
+        """Return the next byte without consuming it."""
         while not self._kept:
             yield
         return self._kept[0]
 
     def take(self, length: int) -> _Reading[bytes]:
-        """Take `length` bytes."""
+        """Consume and return `length` bytes."""
         while len(self._kept) < length:
             yield
         with memoryview(self._kept) as view:
-            taken = bytes(view[:length])
+            data = bytes(view[:length])
         del self._kept[:length]
-        return taken
+        return data
 
     def number(self, length: int, limit: int = 0xFF) -> _Reading[int]:
-        """Take an unsigned integer of `length` bytes, and check it against a limit."""
+        """Consume an unsigned integer of `length` bytes. Raises BadPacket if it exceeds `max_value`."""
         return _within(int.from_bytes((yield from self.take(length))), limit)
 
     def item(self) -> _Reading[Body]:
-        """Take a msgpack map of at most MAX_ITEM bytes."""
+        """Consume a msgpack map of at most MAX_MAP_BYTES."""
         while True:
             with memoryview(self._kept) as view, view[:MAX_ITEM] as window:
                 unpacked = unpack_untrusted(window)
@@ -138,6 +138,7 @@ class _Bytes:
 
 
 def _advance(reading: _Reading[_T]) -> _T | None:
+    """Run a parser until it needs more bytes. Return its result, or None if it has not finished."""
     try:
         next(reading)
     except StopIteration as stop:
@@ -180,18 +181,18 @@ def _read_all(plain: bytes, *, compressed: bool = False) -> StreamMessage:
 
 
 def _read_plain(source: _Bytes, *, compressed: bool = False) -> _Reading[StreamMessage]:
-    kind = yield from source.number(1)
-    if kind == Type.COMPRESS and not compressed:
+    message_type = yield from source.number(1)
+    if message_type == Type.COMPRESS and not compressed:
         data = yield from _read_compressed(source)
         return _read_all(decompress_untrusted(data, MAX_PLAIN), compressed=True)
-    if kind == Type.PUSH_PULL:
+    if message_type == Type.PUSH_PULL:
         return (yield from _read_push_pull(source))
-    if kind == Type.USER:
+    if message_type == Type.USER:
         length = read(_UserHeader, (yield from source.item())).length
         return User((yield from source.take(_within(length, MAX_PAYLOAD))))
-    if kind in _KINDS:
-        return read(_KINDS[kind], (yield from source.item()))
-    raise BadPacket(f"a stream can't contain a message of type {kind}")
+    if message_type in _KINDS:
+        return read(_KINDS[message_type], (yield from source.item()))
+    raise BadPacket(f"a stream can't contain a message of type {message_type}")
 
 
 def _read_push_pull(source: _Bytes) -> _Reading[StreamMessage]:
@@ -201,25 +202,26 @@ def _read_push_pull(source: _Bytes) -> _Reading[StreamMessage]:
     nodes = []
     for _ in range(header.nodes):
         body = yield from source.item()
-        with suppress(BadPacket):  # one node's odd name must not cost us the others
+        with suppress(BadPacket):  # skip only the invalid node
             nodes.append(read(PushNode, body))
     state = yield from source.take(header.state)
     return PushPull(nodes, state, header.join, unreadable=header.nodes - len(nodes))
 
 
 def _read_compressed(source: _Bytes) -> _Reading[bytes]:
-    """Read the only map that can be large, piece by piece, in the form that all peers write: {Algo: 0, Buf: …}.
+    """Read the data of a compressed message, in the form that all peers write: {Algo: 0, Buf: …}.
 
-    The length of the string in it is checked before all of it has arrived.
+    This is the only map that can be large. It is read in pieces, to check the length before all data has arrived.
     """
     if (yield from source.take(len(_COMPRESSED))) != _COMPRESSED:
         raise BadPacket("a stream is compressed in an unknown way")
-    mark = yield from source.number(1)
-    if 0xA0 <= mark <= 0xBF:
-        return (yield from source.take(mark & 0x1F))
-    if mark not in _STRING_SIZES:
+    marker = yield from source.number(1)
+    if 0xA0 <= marker <= 0xBF:
+        return (yield from source.take(marker & 0x1F))
+    if marker not in _STRING_SIZES:
         raise BadPacket("a part of a stream is not a string")
-    return (yield from source.take((yield from source.number(_STRING_SIZES[mark], MAX_COMPRESSED))))
+    length = yield from source.number(_STRING_SIZES[marker], MAX_COMPRESSED)
+    return (yield from source.take(length))
 
 
 def _within(number: int, limit: int) -> int:

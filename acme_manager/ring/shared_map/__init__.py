@@ -1,1 +1,1 @@
-"""The replicated map, and how two copies become equal. Pure."""
+"""The replicated map and its anti-entropy sync. Performs no I/O."""

@@ -1,12 +1,12 @@
 """Entries of the replicated map, and their wire format.
 
-There are two key spaces. `member/<name>/...` holds facts about a member, written only by that member, and stamped with
-a counter of its starts and a sequence of its own. Everything else is written by the leader, and stamped with its term.
-Stamps are only compared under the same key, so the two kinds never mix.
+There are two key spaces. Member keys, `member/<name>/...`, are written only by that member, and stamped with its start
+counter and its own sequence. All other keys are written by the leader, and stamped with its term. Stamps are only
+compared under the same key, so the two kinds never mix.
 
-A gossip packet is the byte Kind.ENTRIES, then a msgpack array of `[key, [term, sequence], value or nil]`. Readers
-ignore further elements of an entry, which later versions may add. An entry that is too long for a packet is left to
-delta sync.
+A gossip packet is the byte PayloadKind.ENTRIES, then a msgpack array of `[key, [term, sequence], value or nil]`.
+Readers ignore further elements of an entry, which later versions may add. An entry that is too long for a packet is
+left to delta sync.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ import msgspec
 from acme_manager.domain import sizes
 from acme_manager.ring.types import BadPacket
 
-MAX_KEY, MAX_VALUE = sizes.KEY, sizes.ENTRY  # bytes
-MAX_MESSAGE = 1024 * 1024  # bytes that we read at most; everything that we write is far smaller
+MAX_KEY = sizes.KEY
+MAX_VALUE = sizes.ENTRY
+MAX_MESSAGE = 1024 * 1024  # for reading; the messages that this node writes are far smaller
 
-_OVERHEAD = 32  # bytes by which an encoded entry may exceed its key and value
+_OVERHEAD = 32  # by which an encoded entry may exceed its key and value
 _MEMBER = "member/"
 
 T = TypeVar("T")
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
-_MOST_AHEAD = 10_000  # stamps that arrived before their predecessors; above this, only a sync helps
+_MOST_AHEAD = 10_000  # above this, only a sync closes the gaps
 
 
 class Stamp(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -62,10 +63,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return _OVERHEAD + key_size(self.key) + len(self.value or b"")
 
     def supersedes(self, other: Entry) -> bool:
-        """Return whether this entry wins over another one with the same key.
+        """Return True if this entry wins over another entry with the same key.
 
-        A stamp belongs to a single write, so a tie means that something went wrong. Then a deletion wins, else the
-        larger value: all that matters is that every node decides the same way.
+        A stamp belongs to a single write, so a tie indicates a fault. Then a deletion wins, else the larger value. The
+        rule is arbitrary, but the same on every node.
         """
         if self.stamp != other.stamp:
             return self.stamp > other.stamp
@@ -83,12 +84,12 @@ def is_fact(key: str) -> bool:
 
 
 encode = msgspec.msgpack.Encoder().encode
-"""Encodes entries, and the messages of a delta sync, without their Kind."""
+"""Encodes entries and delta sync messages, without their PayloadKind byte."""
 ENTRIES = msgspec.msgpack.Decoder(list[Entry])
 
 
 def parse_untrusted(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
-    """Parse what `encode` has written elsewhere. Raises BadPacket, and nothing else."""
+    """Decode a peer's shared map message. Raises only BadPacket."""
     if len(body) > MAX_MESSAGE:
         raise BadPacket(f"not about the shared map: {len(body)} bytes; at most {MAX_MESSAGE} are allowed")
     try:
@@ -98,9 +99,9 @@ def parse_untrusted(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
 
 
 class GapDetector:
-    """Detects gaps: a leader numbers its writes consecutively. Gaps are closed by gossip or by a sync.
+    """Detects missing writes by gaps in the leader's consecutive sequence numbers. Gossip or a sync closes the gaps.
 
-    Only the leader knows the first number of its term, so `complete` must be called once in each term.
+    Only the leader knows the first sequence number of its term, so `mark_complete_until` must be called in each term.
     """
 
     def __init__(self) -> None:
@@ -116,19 +117,19 @@ class GapDetector:
         self._close()
 
     def complete(self, until: Stamp) -> None:
-        """Record that the copy has everything up to a stamp, even if `add` was not called for all of it."""
+        """Record that the local map has every write up to a stamp, even if their arrival was not recorded."""
         self.until = max(self.until, until)
         self._ahead = {stamp for stamp in self._ahead if stamp > self.until}
         self._close()
 
     def _close(self) -> None:
-        while (following := Stamp(self.until.term, self.until.sequence + 1)) in self._ahead:
-            self._ahead.discard(following)
-            self.until = following
+        while (next_stamp := Stamp(self.until.term, self.until.sequence + 1)) in self._ahead:
+            self._ahead.discard(next_stamp)
+            self.until = next_stamp
 
 
 BUCKETS = 256
-SIZE = BUCKETS * 8  # bytes
+SIZE = BUCKETS * 8
 
 _sums = struct.Struct(f">{BUCKETS}Q")
 _stamp = struct.Struct(">QQ")
@@ -147,11 +148,11 @@ def fingerprint(entry: Entry) -> int:
 
 
 class Digest:
-    """The digest of a copy of the map, which is cheap to update, whatever the copy's size.
+    """An incremental digest of the map, whose update cost does not depend on the map's size.
 
     Keys fall into 256 buckets. A bucket's digest is the sum, modulo 2^64, of one 64-bit number per entry, so an entry
     can be removed the same way as it was added. Equal digests mean equal entries, except for a chance of one in 2^64.
-    The sums offer no protection against attackers, but only members with the ring's key get here.
+    The sums offer no protection against attackers, but only members with the gossip key can send entries.
     """
 
     def __init__(self) -> None:
@@ -170,18 +171,18 @@ class Digest:
         self._sums[bucket] = (self._sums[bucket] + by) % 2**64
 
     def root(self, horizon: Stamp) -> bytes:
-        """Return eight bytes for everything: the entries, and the horizon of forgotten deletions (see store.py)."""
-        state = blake2b(self.buckets(), digest_size=8)
-        state.update(_stamp.pack(horizon.term, horizon.sequence))
-        return state.digest()
+        """Return an eight-byte hash of all entries and the tombstone horizon (see store.py)."""
+        hasher = blake2b(self.buckets(), digest_size=8)
+        hasher.update(_stamp.pack(horizon.term, horizon.sequence))
+        return hasher.digest()
 
     def buckets(self) -> bytes:
-        """Return SIZE bytes: the sum of each bucket, big-endian."""
+        """Return BUCKET_SUMS_BYTES bytes: the sum of each bucket, big-endian."""
         return _sums.pack(*self._sums)
 
 
 def differing(mine: bytes, theirs: bytes) -> Iterator[tuple[int, bool]]:
-    """Yield each bucket in which two results of `buckets` differ, and whether the second has nothing in it."""
-    for bucket, (one, other) in enumerate(zip(_sums.unpack(mine), _sums.unpack(theirs), strict=True)):
-        if one != other:
-            yield bucket, other == 0
+    """Yield each bucket whose encoded sums differ, and whether the remote bucket is empty."""
+    for bucket, (local_sum, remote_sum) in enumerate(zip(_sums.unpack(mine), _sums.unpack(theirs), strict=True)):
+        if local_sum != remote_sum:
+            yield bucket, remote_sum == 0

@@ -1,12 +1,12 @@
-"""Values that are too large for one entry of the map: parts under keys of their own, and a header in the value's place.
+"""Splits values that are too large for one map entry into parts, and stores a header under the value's key.
 
-    certificate/alice/web    the header: a mark, the digest in hex, the number of parts
+    certificate/alice/web    the header: a marker, the digest in hex, the number of parts
     part/<digest>/<number>   a part
 
-The digest is that of key and value, so every write has parts of its own. They are written before the header, and
-those of the previous value removed after it. Copies receive entries in any order, so a value counts once all of its
-parts are there. Nodes of the first release can't read a header: they skip the key, as they do with what they can't
-share.
+The digest covers key and value, so every write has its own parts. The parts are written before the header, and the
+previous value's parts are removed after it. Replicas receive entries in any order, so a value becomes visible once all
+of its parts have arrived. Nodes of the first release can't read a header; they skip the key, like any value that they
+can't share.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from acme_manager.ring.shared_map.entries import (
     Entry,
 )
 
-KIND = "part"  # the first part of their keys
+KIND = "part"  # the first segment of a part's key
 _PREFIX = f"{KIND}/"
 _MARK = b"\0parts "  # no other value begins like this
-_MOST = 1024  # parts of a value; storage takes far smaller ones
+_MOST = 1024  # per value; storage accepts only far smaller values
 
-Read = Callable[[str], bytes | None]  # the raw value of a key
+Read = Callable[[str], bytes | None]
 
 
 def is_part(key: str) -> bool:
-    """Return whether a key has a part, not a value of its own."""
+    """Return True if the key holds a part of a large value."""
     return key.startswith(_PREFIX)
 
 
 def split(key: str, value: bytes) -> tuple[bytes, dict[str, bytes]]:
-    """Return what to write under a key, and the parts to write before; there are none for values that fit."""
+    """Return the raw value to write under `key`, and the parts to write first. A value that fits has no parts."""
     if len(value) <= MAX_VALUE:
         return value, {}
     digest = hashlib.sha256(key.encode() + b"\0" + value).hexdigest()[:32]
@@ -47,12 +47,12 @@ def parts_of(raw: bytes | None) -> list[str]:
     if raw is None or not raw.startswith(_MARK):
         return []
     digest, _, count = raw.removeprefix(_MARK).decode("ascii", "replace").partition(" ")
-    number_of = int(count) if count.isdecimal() and len(count) < 5 else 0
-    return [f"{_PREFIX}{digest}/{number}" for number in range(min(number_of, _MOST))]
+    part_count = int(count) if count.isdecimal() and len(count) < 5 else 0
+    return [f"{_PREFIX}{digest}/{number}" for number in range(min(part_count, _MOST))]
 
 
 def join(raw: bytes, read: Read) -> bytes | None:
-    """Return the value that a raw one stands for; None as long as parts are missing."""
+    """Return the complete value for a raw value, or None while parts are missing."""
     keys = parts_of(raw)
     if not keys:
         return raw
@@ -61,20 +61,20 @@ def join(raw: bytes, read: Read) -> bytes | None:
 
 
 class PartAssembler:
-    """Turns the entries that a copy receives into whole values, each as soon as all of its parts are there."""
+    """Turns received entries into complete values, each as soon as all of its parts have arrived."""
 
     def __init__(self, read: Read) -> None:
         self._read = read
-        self._incomplete: dict[str, str] = {}  # by the key of a missing part: the key of the value
+        self._incomplete: dict[str, str] = {}
 
     def take(self, entries: Iterable[Entry]) -> Iterator[tuple[str, bytes | None]]:
-        """Yield every key whose value has changed, with the value. The entries are in the copy already."""
+        """Yield the key and complete value of every change. The entries must already be merged into the map."""
         for entry in entries:
             if is_part(entry.key):
                 key = self._incomplete.pop(entry.key, "")
-                raw = self._read(key) if key else None
-                if raw is not None:
-                    yield from self._whole(key, raw)
+                raw_value = self._read(key) if key else None
+                if raw_value is not None:
+                    yield from self._whole(key, raw_value)
             elif entry.value is None:
                 yield entry.key, None
             else:
@@ -85,16 +85,17 @@ class PartAssembler:
         if value is not None:
             yield key, value
         else:
-            missing = next(part for part in parts_of(raw) if self._read(part) is None)
-            self._incomplete[missing] = key
+            missing_part_key = next(part_key for part_key in parts_of(raw) if self._read(part_key) is None)
+            self._incomplete[missing_part_key] = key
 
 
 def orphans(items: Iterable[tuple[str, bytes]]) -> list[str]:
-    """Return the keys of parts that no value refers to: left by a leader that died, or that did not know of them."""
-    parts, used = set[str](), set[str]()
-    for key, raw in items:
+    """Return the keys of unreferenced parts, left by a leader that crashed or that did not support large values."""
+    part_keys = set[str]()
+    referenced_keys = set[str]()
+    for key, raw_value in items:
         if is_part(key):
-            parts.add(key)
+            part_keys.add(key)
         else:
-            used.update(parts_of(raw))
-    return sorted(parts - used)
+            referenced_keys.update(parts_of(raw_value))
+    return sorted(part_keys - referenced_keys)

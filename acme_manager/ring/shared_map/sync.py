@@ -1,18 +1,18 @@
 """Delta sync: two nodes make their copies equal by sending only the differences, in bounded requests and replies.
 
-    initiator                                          responder
-    Compare(2 KiB of digests, position)          ->
-                                                 <-    BucketEntries(keys and stamps of the buckets that differ)
-    Exchange(what the other lacks, what I want)  ->
-                                                 <-    Delivery(what was wanted)
-    ... until nothing is left of that listing, then Compare from where it ended
+    initiator                                               responder
+    CompareDigestsRequest(2 KiB of digests, position)  ->
+                                                       <-   BucketListingReply(keys and stamps that may differ)
+    ExchangeEntriesRequest(entries, requested keys)    ->
+                                                       <-   ExchangeEntriesReply(requested entries)
+    ... until the listing is processed, then the next comparison starts where the listing ended
 
-The responder keeps no state between requests, and both copies may change at any time: what one step misses, the next
-sync finds. Aborting a sync loses nothing. When the summaries of two nodes differ, the sync is started by the node that
+The responder keeps no state between requests, and both copies may change at any time: the next sync finds whatever one
+step misses. Aborting a sync loses nothing. When the summaries of two nodes differ, the sync is started by the node that
 started the push/pull, or that received the summary in a packet. Only the initiator adopts a higher horizon, so each
-node must be the initiator now and then.
+node must periodically be the initiator.
 
-A message is the byte of its Kind, then what `encode` of entries.py returns: a msgpack array `[type, field, ...]`.
+A message is its PayloadKind byte, then a msgpack array `[type, field, ...]`.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ from acme_manager.ring.shared_map.entries import (
 from acme_manager.ring.shared_map.store import ReplicatedMap, counts, forgotten
 from acme_manager.ring.types import BadPacket
 
-BATCH = 256 * 1024  # bytes of entries or keys per message: a few milliseconds of work on each side
+BATCH = 256 * 1024  # of entries or keys per message: a few milliseconds of work on each side
 
 _Key = Annotated[str, msgspec.Meta(max_length=MAX_KEY)]
 _Check = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-MAX_REQUESTS = 20_000  # more than a million certificates need; limits how long a misbehaving peer can keep us busy
-MAX_ENTRIES = 256  # per message: each is told to all who follow the map, before anybody else has a turn
-MAX_KNOWN = 1024  # entries per listing: both sides have to hash each of them
-_KNOWN_OVERHEAD = 32  # bytes that a key takes besides its own
+MAX_REQUESTS = 20_000  # enough for over a million certificates; bounds a misbehaving peer
+MAX_ENTRIES = 256  # watchers are notified of all of them before another task runs
+MAX_KNOWN = 1024  # both sides have to hash each listed entry
+_KNOWN_OVERHEAD = 32  # in addition to the key
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """A summary of a whole copy in about 30 bytes, for push/pulls and packets (Kind.DIGEST)."""
+    """A summary of a whole copy in about 30 bytes, for push/pulls and packets (PayloadKind.DIGEST)."""
 
     root: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
     count: Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
@@ -69,7 +69,7 @@ END = Position(BUCKETS, "")
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Asks what differs after a position. `digests`: those of the initiator (Digest.buckets)."""
+    """Requests the differences after a position. `digests` holds the initiator's bucket sums."""
 
     horizon: Stamp
     digests: Annotated[bytes, msgspec.Meta(min_length=SIZE, max_length=SIZE)]
@@ -77,7 +77,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Delivers entries, and asks for others."""
+    """Delivers the entries that the responder lacks, and requests the entries that the initiator lacks."""
 
     horizon: Stamp
     entries: list[Entry]
@@ -85,7 +85,7 @@ class Exchange(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Known(msgspec.Struct, frozen=True, array_like=True):
-    """An entry without its value. `check`: the low 32 bits of its fingerprint, None for a tombstone."""
+    """An entry without its value. `checksum` is the low 32 bits of its fingerprint, or None for a tombstone."""
 
     key: _Key
     stamp: Stamp
@@ -95,7 +95,7 @@ class Known(msgspec.Struct, frozen=True, array_like=True):
 class BucketEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The responder's entries in the buckets that differ, from the requested position up to `until`.
 
-    Entries come with their values (`entries`) if the initiator has nothing in their bucket, else without (`known`).
+    If the initiator's bucket is empty, the complete `entries` are sent, otherwise only `descriptors`.
     """
 
     horizon: Stamp
@@ -106,7 +106,7 @@ class BucketEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class SentEntries(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The entries for the first `served` of the wanted keys. Keys that no longer exist are left out."""
+    """The entries for the first `served_count` requested keys. Keys that no longer exist are left out."""
 
     horizon: Stamp
     entries: list[Entry]
@@ -122,7 +122,7 @@ REPLY: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
 def summary(copy: ReplicatedMap) -> Summary:
-    """Return the summary to send to peers. A peer needs to sync if the root differs from its own `copy.root()`."""
+    """Return the summary to send to peers. A peer needs to sync if the root hash differs from its own."""
     return Summary(copy.root(), len(copy), copy.highest)
 
 
@@ -130,7 +130,7 @@ def summary(copy: ReplicatedMap) -> Summary:
 
 
 def answer(copy: ReplicatedMap, request: Request, now: float) -> tuple[Reply, list[Entry]]:
-    """Return the reply, and what has changed here: for watchers, not to be gossiped."""
+    """Return the reply and the entries that changed locally. The changes are for watchers, not for gossip."""
     if isinstance(request, Compare):
         return _list(copy, request), []
     changes = copy.merge(request.entries, now, request.horizon)
@@ -138,25 +138,28 @@ def answer(copy: ReplicatedMap, request: Request, now: float) -> tuple[Reply, li
 
 
 def _list(copy: ReplicatedMap, request: Compare) -> BucketEntries:
-    room, touched, known, entries = BATCH, list[int](), list[Known](), list[Entry]()
-    for bucket, asker_has_none in differing(copy.digest.buckets(), request.digests):
+    remaining_bytes = BATCH
+    listed_buckets = list[int]()
+    descriptors = list[Known]()
+    entries = list[Entry]()
+    for bucket, remote_is_empty in differing(copy.digest.buckets(), request.digests):
         if bucket < request.after.bucket:
             continue
-        touched.append(bucket)
+        listed_buckets.append(bucket)
         reached = max(request.after, Position(bucket, ""))
         for entry in copy.bucket(bucket):
             position = Position(bucket, entry.key)
-            if position <= reached or (asker_has_none and not counts(entry)):
+            if position <= reached or (remote_is_empty and not counts(entry)):
                 continue
-            room -= entry.size if asker_has_none else _KNOWN_OVERHEAD + key_size(entry.key)
-            if room < 0 or len(known) == MAX_KNOWN or len(entries) == MAX_ENTRIES:
-                return BucketEntries(copy.horizon, touched, known, entries, reached)
-            if asker_has_none:
+            remaining_bytes -= entry.size if remote_is_empty else _KNOWN_OVERHEAD + key_size(entry.key)
+            if remaining_bytes < 0 or len(descriptors) == MAX_KNOWN or len(entries) == MAX_ENTRIES:
+                return BucketEntries(copy.horizon, listed_buckets, descriptors, entries, reached)
+            if remote_is_empty:
                 entries.append(entry)
             else:
-                known.append(_known(entry))
+                descriptors.append(_known(entry))
             reached = position
-    return BucketEntries(copy.horizon, touched, known, entries, END)
+    return BucketEntries(copy.horizon, listed_buckets, descriptors, entries, END)
 
 
 def _known(entry: Entry) -> Known:
@@ -164,14 +167,15 @@ def _known(entry: Entry) -> Known:
 
 
 def _deliver(copy: ReplicatedMap, wanted: Sequence[str]) -> SentEntries:
-    room, entries = BATCH, list[Entry]()
-    for served, key in enumerate(wanted):
+    remaining_bytes = BATCH
+    entries = list[Entry]()
+    for served_count, key in enumerate(wanted):
         entry = copy.entry(key)
         if entry is None:
             continue
-        room -= entry.size
-        if room < 0:
-            return SentEntries(copy.horizon, entries, served)
+        remaining_bytes -= entry.size
+        if remaining_bytes < 0:
+            return SentEntries(copy.horizon, entries, served_count)
         entries.append(entry)
     return SentEntries(copy.horizon, entries, len(wanted))
 
@@ -180,15 +184,15 @@ def _deliver(copy: ReplicatedMap, wanted: Sequence[str]) -> SentEntries:
 
 
 class Sync:
-    """One sync, as seen by its initiator: `start`, then `receive` with each reply until there is no further request."""
+    """The initiator's side of one sync. Call `start`, then `handle_reply` until it returns no further request."""
 
     def __init__(self) -> None:
         self._asked: Request | None = None
         self._requests = 0
         self._position = START
-        self._horizon = ZERO  # the peer's
+        self._horizon = ZERO
         self._verified = False
-        self._lacking: deque[Entry] = deque()  # missing at the peer
+        self._lacking: deque[Entry] = deque()
         self._wanted: deque[str] = deque()
 
     def start(self, copy: ReplicatedMap) -> Request:
@@ -196,15 +200,16 @@ class Sync:
         return self._ask(Compare(copy.horizon, copy.digest.buckets(), START))
 
     def receive(self, copy: ReplicatedMap, reply: Reply, now: float) -> tuple[Request | None, list[Entry]]:
-        """Return the next request (None at the end), and what has changed here: for watchers, not to be gossiped.
+        """Return the next request (None at the end), and the local changes, which are for watchers, not for gossip.
 
-        Raises BadPacket for a reply to another request, or one that makes no progress; that ends the sync too.
+        Raises BadPacket, which ends the sync, if the reply does not match the request or makes no progress.
         """
-        asked, self._asked = self._asked, None
-        if isinstance(asked, Compare) and isinstance(reply, BucketEntries):
-            changes = self._listed(copy, asked, reply, now)
-        elif isinstance(asked, Exchange) and isinstance(reply, SentEntries):
-            changes = self._delivered(copy, asked, reply, now)
+        request = self._asked
+        self._asked = None
+        if isinstance(request, Compare) and isinstance(reply, BucketEntries):
+            changes = self._listed(copy, request, reply, now)
+        elif isinstance(request, Exchange) and isinstance(reply, SentEntries):
+            changes = self._delivered(copy, request, reply, now)
         else:
             raise BadPacket("a delta sync reply does not match its request")
         return self._next(copy), changes
@@ -212,46 +217,50 @@ class Sync:
     def _listed(self, copy: ReplicatedMap, asked: Compare, reply: BucketEntries, now: float) -> list[Entry]:
         if reply.until <= asked.after:
             raise BadPacket("a delta sync listing makes no progress")
-        self._position, self._horizon = reply.until, reply.horizon
+        self._position = reply.until
+        self._horizon = reply.horizon
         unchanged = copy.digest.buckets() == asked.digests
         changes = copy.merge(reply.entries, now, reply.horizon)
-        complete = [entry for entry in reply.entries if copy.entry(entry.key) is not entry]
-        for known in (*reply.known, *map(_known, complete)):
-            self._weigh(copy, known)
-        theirs = {known.key for known in reply.known} | {entry.key for entry in reply.entries}
-        gone, looked_at = list[Entry](), 0
+        unmerged_entries = [entry for entry in reply.entries if copy.entry(entry.key) is not entry]
+        for descriptor in (*reply.known, *map(_known, unmerged_entries)):
+            self._weigh(copy, descriptor)
+        remote_keys = {descriptor.key for descriptor in reply.known} | {entry.key for entry in reply.entries}
+        purged_at_peer = list[Entry]()
+        examined_count = 0
         for bucket in sorted(set(reply.differing)):
-            if looked_at > MAX_KNOWN:  # the peer has far fewer: the rest follows in steps
+            if examined_count > MAX_KNOWN:  # the peer has far fewer entries: continue in later steps
                 self._position = min(self._position, Position(bucket, ""))
                 break
-            mine = copy.bucket(bucket)
-            looked_at += len(mine)
-            for entry in mine:
+            local_entries = copy.bucket(bucket)
+            examined_count += len(local_entries)
+            for entry in local_entries:
                 covered = asked.after < Position(bucket, entry.key) <= reply.until
-                if covered and entry.key not in theirs and counts(entry):
-                    is_gone = forgotten(entry.key, entry.stamp, here=reply.horizon, there=copy.horizon)
-                    (gone if is_gone else self._lacking).append(entry)
-        at_once = asked.after == START and self._position == END and unchanged
-        if at_once and not (reply.entries or self._lacking or self._wanted):
-            changes += copy.drop(gone)
+                if covered and entry.key not in remote_keys and counts(entry):
+                    if forgotten(entry.key, entry.stamp, here=reply.horizon, there=copy.horizon):
+                        purged_at_peer.append(entry)
+                    else:
+                        self._lacking.append(entry)
+        compared_in_one_step = asked.after == START and self._position == END and unchanged
+        if compared_in_one_step and not (reply.entries or self._lacking or self._wanted):
+            changes += copy.drop(purged_at_peer)
             copy.adopt(reply.horizon)
             return changes
-        # Keep tombstones until the horizon that replaces them has been adopted: until then, a node with a lower one
-        # could bring back what was deleted.
-        return changes + copy.drop(entry for entry in gone if entry.value is not None)
+        # Keep tombstones until the horizon that replaces them has been adopted. Until then, a node with a lower horizon
+        # could resurrect deleted entries.
+        return changes + copy.drop(entry for entry in purged_at_peer if entry.value is not None)
 
     def _weigh(self, copy: ReplicatedMap, theirs: Known) -> None:
-        """Decide which side needs the other's entry for a key that the peer has; both do if a stamp was used twice."""
-        mine = copy.entry(theirs.key)
-        if mine is None:
-            is_news = theirs.check is not None or not is_fact(theirs.key)
-            if is_news and not forgotten(theirs.key, theirs.stamp, here=copy.horizon, there=self._horizon):
+        """Queue a listed key for fetching or sending, depending on the stamps; for both if a stamp was used twice."""
+        local = copy.entry(theirs.key)
+        if local is None:
+            is_relevant = theirs.check is not None or not is_fact(theirs.key)
+            if is_relevant and not forgotten(theirs.key, theirs.stamp, here=copy.horizon, there=self._horizon):
                 self._wanted.append(theirs.key)
-        elif _known(mine) != theirs:
-            if theirs.stamp >= mine.stamp:
+        elif _known(local) != theirs:
+            if theirs.stamp >= local.stamp:
                 self._wanted.append(theirs.key)
-            if theirs.stamp <= mine.stamp:
-                self._lacking.append(mine)
+            if theirs.stamp <= local.stamp:
+                self._lacking.append(local)
 
     def _delivered(self, copy: ReplicatedMap, asked: Exchange, reply: SentEntries, now: float) -> list[Entry]:
         if not min(1, len(asked.wanted)) <= reply.served <= len(asked.wanted):
@@ -271,10 +280,11 @@ class Sync:
         return None
 
     def _take_lacking(self) -> list[Entry]:
-        room, batch = BATCH, list[Entry]()
-        while self._lacking and self._lacking[0].size <= room and len(batch) < MAX_ENTRIES:
+        remaining_bytes = BATCH
+        batch = list[Entry]()
+        while self._lacking and self._lacking[0].size <= remaining_bytes and len(batch) < MAX_ENTRIES:
             batch.append(self._lacking.popleft())
-            room -= batch[-1].size
+            remaining_bytes -= batch[-1].size
         return batch
 
     def _ask(self, request: Request) -> Request:

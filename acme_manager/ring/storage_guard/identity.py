@@ -1,6 +1,6 @@
-"""The identity of the cluster's storage, which tells it from any other and from its own older states. Pure.
+"""The storage identity, which distinguishes the cluster's storage from other storage and from its own older states.
 
-Storage has a record of its own for this, and the ring shares what the leader last wrote there, and where: the mark.
+Storage holds an identity record. The leader publishes the record's last version and location as the watermark.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from acme_manager.ring.election.fence import Fence
 
 
 class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
-    """The record. `id` is random, and never changes; `format` only grows (domain/formats.py).
+    """The identity record. `id` is random and never changes; `format` only grows (domain/formats.py).
 
-    `restoring` is the ID of a backup while that is being restored, until then nobody must use storage.
+    `restoring` is the ID of a backup while that backup is being restored. No node may use storage meanwhile.
     """
 
     id: Annotated[str, Meta(min_length=1)]
@@ -30,10 +30,11 @@ class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """What the leader last wrote: `version` is that of the record, `place` tells people where it is.
+    """The leader's last write of the identity record: its `version`, and the storage's location (`place`).
 
-    `before` is the ID of the storage that the cluster had before an administrator accepted this one. `tokens` is the
-    path of the API tokens, which may lie anywhere beside the record; leaders of earlier releases don't name it.
+    `before` is the ID of the cluster's previous storage, if an administrator has accepted this storage instead.
+    `tokens` is the path of the API tokens, which is independent of the record's path; leaders of earlier releases omit
+    it.
     """
 
     identity: StorageIdentity
@@ -43,11 +44,11 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     tokens: str = ""
 
     def after(self, other: Mark | None) -> Mark:
-        """Return this mark as the one that follows another."""
+        """Return this watermark with `before` set for succeeding the `previous` watermark."""
         if other is None:
             return self
-        moved = other.identity.id != self.identity.id
-        return msgspec.structs.replace(self, before=other.identity.id if moved else other.before)
+        storage_changed = other.identity.id != self.identity.id
+        return msgspec.structs.replace(self, before=other.identity.id if storage_changed else other.before)
 
 
 def identity_to_json(identity: StorageIdentity) -> dict[str, Any]:
@@ -61,18 +62,18 @@ def identity_from_json(record: Mapping[str, Any]) -> StorageIdentity:
 
 
 def mark_to_json(mark: Mark) -> dict[str, Any]:
-    """Return the mark as the ring shares it."""
-    more = {name: value for name in ("before", "tokens") if (value := getattr(mark, name))}
-    return {**msgspec.structs.asdict(mark.identity), "version": mark.version, "place": mark.place, **more}
+    """Return the watermark as it is published in the shared map."""
+    optional_fields = {name: value for name in ("before", "tokens") if (value := getattr(mark, name))}
+    return {**msgspec.structs.asdict(mark.identity), "version": mark.version, "place": mark.place, **optional_fields}
 
 
 def mark_from_json(record: Mapping[str, Any]) -> Mark:
-    """Parse a mark. Raises ValueError naming the field; unknown fields are ignored."""
+    """Parse a watermark. Raises ValueError naming the field; unknown fields are ignored."""
     return msgspec.convert({**record, "identity": record}, Mark)
 
 
 class Standing(enum.Enum):
-    """What storage is. Only the last two keep a node from using it."""
+    """How a node's storage relates to the cluster's. Only COPY and OTHER keep the node from using it."""
 
     SAME = "the cluster's"
     ACCEPTED = "what the cluster goes on from, whatever it was before"
@@ -82,80 +83,81 @@ class Standing(enum.Enum):
 
 
 class StorageView(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows of its storage. Each method returns what it knows next.
+    """A node's knowledge of its storage. Immutable: the transition methods return the next state.
 
-    Storage that lacks writes of the leader is a copy, unless this node has already read something there that was
-    written after it joined: then it is the cluster's storage, restored from a snapshot.
+    Storage that lacks writes of the leader is a copy, unless this node has already read a version there that was
+    written after it joined. In that case it is the cluster's storage, restored from a snapshot.
     """
 
     standing: Standing = Standing.SAME
     identity: StorageIdentity | None = None  # the record in storage
     version: int = 0  # of that record
-    tokens: str = ""  # where this node has API tokens there
-    first: int = 0  # the version that the ring knew when this node joined
-    proven: bool = False  # it has shown a later one, so it is no copy
-    accepted: tuple[Mark | None] | None = None  # the mark from which storage may differ
-    moving: bool = False  # because an administrator has said that it is another one
-    behind: bool = False  # it lacks something, and no leader has brought the cluster in line with that
+    tokens: str = ""  # of this node's API tokens
+    first: int = 0  # the watermark's version when this node joined
+    proven: bool = False  # storage has had a later version, so it is not a copy
+    accepted: tuple[Mark | None] | None = None  # from which storage may differ
+    moving: bool = False  # an administrator has accepted a different storage
+    behind: bool = False  # storage lacks writes, and no leader has reconciled the cluster yet
 
     def looked(
         self, mark: Mark | None, led: Fence | None, fence: Fence | None, *, leads: bool, lost: bool = False
     ) -> StorageView:
-        """Compare it with what the ring shares: the `mark`, and the fence record that `led`.
+        """Return the state after comparing storage with the cluster's watermark and fence record.
 
-        `fence` is that in storage, needed if there is no identity. `lost`: storage no longer has what this node has
-        changed there as the leader.
+        `stored_fence` is needed if storage has no identity record. `writes_lost` means that storage no longer has
+        changes that this node made as the leader.
         """
-        standing, proven = Standing.ACCEPTED, self.proven
+        status = Standing.ACCEPTED
+        proven = self.proven
         if self.accepted != (mark,):
-            standing = self._compared(mark, led, fence)
-            if standing is Standing.SAME and lost:
-                standing = Standing.COPY
-            elif standing is Standing.SAME and mark is not None and mark.version > self.first:
+            status = self._compared(mark, led, fence)
+            if status is Standing.SAME and lost:
+                status = Standing.COPY
+            elif status is Standing.SAME and mark is not None and mark.version > self.first:
                 proven = True
-            if standing is Standing.COPY and proven:
-                standing = Standing.RESTORED
-        behind = standing is Standing.RESTORED or (self.behind and leads)  # another leader sees to it
-        return replace(self, standing=standing, proven=proven, behind=behind)
+            if status is Standing.COPY and proven:
+                status = Standing.RESTORED
+        is_rolled_back = status is Standing.RESTORED or (self.behind and leads)  # else the new leader handles it
+        return replace(self, standing=status, proven=proven, behind=is_rolled_back)
 
     def _compared(self, mark: Mark | None, led: Fence | None, fence: Fence | None) -> Standing:
-        """Return the same, another, or a copy, which lacks writes of the leader.
+        """Return SAME, OTHER, or COPY for storage that lacks writes of the leader.
 
-        Nodes of the first release write no identity, so a ring without a mark knows storage only by the fence record.
-        Storage with that record but no identity is the cluster's: it has just been upgraded, or somebody deleted the
-        identity.
+        Nodes of the first release write no identity, so a cluster without a watermark recognizes storage only by the
+        fence record. Storage with that record but no identity is the cluster's: it has just been upgraded, or the
+        identity record was deleted.
         """
         if self.identity is None and fence is None:
             return Standing.SAME if mark is None and led is None else Standing.OTHER
         if mark is None:
             return Standing.SAME
         if self.identity is None:
-            older = led is not None and fence is not None and fence.term < led.term
+            is_older = led is not None and fence is not None and fence.term < led.term
         elif self.identity.id != mark.identity.id or mark.tokens not in {"", self.tokens}:
             return Standing.OTHER
         else:
-            older = self.version < mark.version
-        return Standing.COPY if older else Standing.SAME
+            is_older = self.version < mark.version
+        return Standing.COPY if is_older else Standing.SAME
 
     def caught_up(self, mark: Mark | None) -> StorageView:
-        """The leader has brought the cluster in line with the older state."""
+        """Return the state after the leader has reconciled the cluster with the older storage."""
         return replace(self, behind=False, accepted=(mark,))
 
     def moved(self, mark: Mark | None) -> StorageView:
-        """An administrator has accepted storage that isn't the cluster's."""
+        """Return the state after an administrator has accepted storage that is not the cluster's."""
         return replace(self, accepted=(mark,), moving=True)
 
     def identified(self, identity: StorageIdentity) -> StorageView:
-        """This node has written the record, as the leader."""
+        """Return the state after this node has written the identity record as the leader."""
         return replace(self, identity=identity, version=self.version + 1, proven=True, moving=False)
 
     def mark(self, place: str) -> Mark:
-        """Return what the leader tells the others of it. This node must have found the record, or written it."""
+        """Return the watermark to publish. This node must have read or written the identity record."""
         assert self.identity is not None
         return Mark(identity=self.identity, version=self.version, place=place, tokens=self.tokens)
 
     def why_not(self, mark: Mark | None, reads: int) -> str:
-        """Return why this node must not use it, for everybody; empty if it may. It reads records up to that version."""
+        """Return why this node must not use its storage, or an empty string if it may. The text is safe to publish."""
         if self.identity is not None and self.identity.format > reads:
             return (
                 f"storage has format version {self.identity.format}, but this release reads only up to version "
@@ -168,12 +170,13 @@ class StorageView(msgspec.Struct, frozen=True, kw_only=True):
             )
         if self.standing not in {Standing.COPY, Standing.OTHER}:
             return ""
-        here, there = _name(self.identity), _name(mark.identity if mark else None)
-        if self.standing is Standing.OTHER and here == there:
+        local_identity = _name(self.identity)
+        cluster_identity = _name(mark.identity if mark else None)
+        if self.standing is Standing.OTHER and local_identity == cluster_identity:
             return "storage.vault.token_prefix of this node differs from the cluster's; use the same value on all nodes"
         return (
-            f"the storage of this node ({here}) is {self.standing.value} ({there}); check that all nodes have the "
-            "same storage settings"
+            f"the storage of this node ({local_identity}) is {self.standing.value} ({cluster_identity}); check that "
+            "all nodes have the same storage settings"
         )
 
 
